@@ -48,7 +48,7 @@ pub(crate) struct Repartitioner<'a> {
 impl<'a> Repartitioner<'a> {
     /// `system` is this node's replica of the system partition.
     pub(crate) fn new(this: &'a ThisNode, system: &'a Group) -> Result<Self, CallError> {
-        Ok(Self { this, system, client: this.client(this.allow(STEP_TIMEOUT, 5))? })
+        Ok(Self { this, system, client: this.network.client(this.network.allow(STEP_TIMEOUT, 5))? })
     }
 
     /// Waits for any split or merge in progress, and checks that the map still contains the descriptors in `seen`.

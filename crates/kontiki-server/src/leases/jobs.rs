@@ -95,7 +95,7 @@ pub(super) async fn record(group: &Group) -> Result<(), CallError> {
 
 /// Compares a follower's lease clock with the leader's, so that neither of them extends leases by running behind.
 pub(super) async fn compare(this: &ThisNode, group: &Group) -> Result<(), CallError> {
-    let client = this.client(STEP_WITHIN)?;
+    let client = this.network.client(STEP_WITHIN)?;
     if let Some(leader) = group.leader() {
         client.suggest_leader(group.partition(), leader);
     }
@@ -207,8 +207,8 @@ async fn walk(this: &ThisNode, group: &Group) -> Result<(), CallError> {
 /// revoked. The keys stay as long as that partition does not respond.
 pub(super) async fn check_remote(this: &ThisNode, group: &Group, remotes: &[LeaseRef]) -> Result<(), CallError> {
     let asked_at = group.reader().clock();
-    let ttls =
-        this.client(STEP_WITHIN)?.renew_leases(remotes, true).await.map_err(|error| CallError::unavailable(error.message()))?;
+    let client = this.network.client(STEP_WITHIN)?;
+    let ttls = client.renew_leases(remotes, true).await.map_err(|error| CallError::unavailable(error.message()))?;
     let mut gone: Vec<_> = remotes.iter().zip(ttls).filter(|(_, ttl_ms)| *ttl_ms == 0).map(|(remote, _)| remote.id).collect();
     while !gone.is_empty() {
         let (leases, _) = fitting(&group.reader().ends().lock(), gone.iter().copied());
@@ -229,7 +229,7 @@ pub(super) async fn check_remote(this: &ThisNode, group: &Group, remotes: &[Leas
 /// `remotes` (remote leases) are stored in the same partition. Any replica of that partition may report their grant versions,
 /// because a stale version only causes fewer keys to be deleted.
 async fn delete_superseded(this: &ThisNode, group: &Group, remotes: &[LeaseRef], asked_at: Version) -> Result<(), CallError> {
-    let client = this.client(STEP_WITHIN)?;
+    let client = this.network.client(STEP_WITHIN)?;
     let Some(home) = remotes.first().and_then(|first| Some(client.map().lookup(&first.at)?.id)) else { return Ok(()) };
     let leases = remotes.iter().map(|remote| (remote.id, remote.at.clone())).collect();
     let versions = match client.reshape_step(home, None, ReshapeStep::GrantVersions { leases }).await? {

@@ -163,7 +163,7 @@ impl Local {
     async fn commit_in_own_session(&self, group: &Group, txn: Txn, within: Duration) -> Result<(Branch, WriteReply), CallError> {
         group.leads().await?;
         let _place = self.this.admission().forward_in(self.this.tenants(), txn.namespace())?;
-        self.this.client(within)?.in_namespace(txn.namespace()).commit_for_caller(txn).await
+        self.this.network.client(within)?.in_namespace(txn.namespace()).commit_for_caller(txn).await
     }
 
     async fn coordinate(
@@ -235,7 +235,7 @@ impl Local {
             self.this.tenants().note_written(key::namespace_of(op.key()));
         }
 
-        let wait = if waits { self.this.allow(PREPARE_WAITS, 3).min(within / 2) } else { Duration::ZERO };
+        let wait = if waits { self.this.network.allow(PREPARE_WAITS, 3).min(within / 2) } else { Duration::ZERO };
         let group = self.group(route).await?;
 
         // A participant whose clock is far ahead has voted for a version that this partition must follow.

@@ -34,7 +34,7 @@ use crate::state::feeds::Feeds;
 use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
 use crate::state::this_node::{Parts, ThisNode};
-use crate::state::{Authorizer, Disk, MapCopy, OwnIdentity, Replicas, Start, SystemPartition};
+use crate::state::{Authorizer, Disk, MapCopy, Network, OwnIdentity, Replicas, Start, SystemPartition};
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::{GRPC_SHARE, Incoming};
@@ -141,17 +141,17 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     };
     let own =
         Arc::new(OwnIdentity::new(member.identity.clone(), start, member.level.clone(), links.map.clone(), replicas.clone()));
+    let network = Arc::new(Network::new(env.dial.clone(), member.bare_dial.clone(), own.clone(), replicas.clone()));
     let parts = Parts {
         node: member.identity.node,
         version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
         level: member.level.clone(),
-        dial: env.dial.clone(),
-        bare_dial: member.bare_dial.clone(),
         disk,
         replicas,
         system,
         authorizer,
         own,
+        network,
         map: links.map.clone(),
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),
@@ -198,7 +198,7 @@ fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
     let internal: Arc<dyn Endpoint> = Arc::new(Local::internal(this.clone()));
     let services = embedded(1, &local);
     let steps = embedded(2, &internal);
-    this.transactions().client.store(Some(Arc::new(steps.clone())));
+    this.network.set_client(Some(steps.clone()));
     let Some(own) = own else { return Clients { host: services.clone(), endpoint: local, services, steps } };
     let endpoint: Arc<dyn Endpoint> = Arc::new(Handoff { local, runtime: own.handle.clone() });
     let host = embedded(3, &endpoint);

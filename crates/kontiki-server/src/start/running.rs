@@ -247,6 +247,12 @@ async fn hand_over(own: NodeId, group: Group, turn: usize) {
     }
 }
 
+/// Releases everything that keeps files open. Later calls fail because the node has stopped.
+fn release(this: &ThisNode) {
+    this.replicas.release();
+    this.network.set_client(None);
+}
+
 /// Marks the node as stopped if its runtime shuts down before the node is stopped. Clients in use on other runtimes then
 /// get an error immediately, and keep no files open.
 struct Unstopped {
@@ -266,7 +272,7 @@ impl Drop for Unstopped {
         if !self.this.stopping().is_cancelled() {
             self.this.stopping().cancel();
             self.aborting.cancel();
-            self.this.release();
+            release(&self.this);
         }
     }
 }
@@ -283,9 +289,9 @@ impl Running {
         let leaving = ending::begin();
         let stopping = runtime.spawn(async move {
             let _until_it_has_ended = leaving;
-            let _ = timeout(self.this.allow(HAND_OVER_TIMEOUT, 6), self.hand_over()).await;
+            let _ = timeout(self.this.network.allow(HAND_OVER_TIMEOUT, 6), self.hand_over()).await;
             self.this.stopping().cancel();
-            let _ = timeout(self.this.allow(FINISH_TIMEOUT, 2), self.idle()).await;
+            let _ = timeout(self.this.network.allow(FINISH_TIMEOUT, 2), self.idle()).await;
             // Do not flush if the data directory was deleted, moved or replaced. Another directory with the same file names may
             // have taken its place.
             if !self.this.is_lost() {
@@ -333,7 +339,7 @@ impl Running {
                 task.abort();
             }
         }
-        this.release();
+        release(&this);
         ground.close().await;
         drop(alive);
     }

@@ -125,7 +125,7 @@ impl Replicas {
         partitions
     }
 
-    /// Releases everything that keeps files open. Later calls fail because the node has stopped.
+    /// Drops the replicas and the engine, because the node has stopped.
     pub(crate) fn release(&self) {
         self.groups.store(None);
         *self.engine.lock() = None;

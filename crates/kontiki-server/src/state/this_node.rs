@@ -9,13 +9,11 @@ mod verification;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use kontiki_client::{Client, Dial};
 use kontiki_placement::View;
 use kontiki_raft::{Group, Loops};
 use kontiki_types::partitioning::{Figures, PartitionSettings};
-use kontiki_types::{CallError, ClusterLevel, NodeId};
+use kontiki_types::{ClusterLevel, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -36,7 +34,7 @@ use crate::state::slow_calls::SlowCalls;
 use crate::state::tenants::Tenants;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
-use crate::state::{Access, Authorizer, Disk, MapCopy, OwnIdentity, Replicas, SystemPartition};
+use crate::state::{Access, Authorizer, Disk, MapCopy, Network, OwnIdentity, Replicas, SystemPartition};
 
 /// The state of this node. Cheap to clone.
 pub(crate) type ThisNode = Arc<Parts>;
@@ -48,10 +46,6 @@ pub(crate) struct Parts {
     pub version: &'static str,
     /// The cluster level, which determines the features that may be used.
     pub level: ClusterLevel,
-    /// Opens outgoing connections.
-    pub dial: Arc<dyn Dial>,
-    /// Like `dial`, but without TLS.
-    pub bare_dial: Arc<dyn Dial>,
     /// The data directory, and the threads for blocking work.
     pub disk: Disk,
     /// Which replicas are open or broken here?
@@ -62,6 +56,8 @@ pub(crate) struct Parts {
     pub authorizer: Authorizer,
     /// Who is this node?
     pub own: Arc<OwnIdentity>,
+    /// How does this node call other nodes?
+    pub network: Arc<Network>,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
     /// The node's TLS layer and its copy of the access rules.
@@ -132,13 +128,6 @@ impl Parts {
         &self.transactions
     }
 
-    /// Returns the client with which this node sends internal requests, such as transaction steps, to other nodes, with the given
-    /// timeout.
-    pub(crate) fn client(&self, within: Duration) -> Result<Client, CallError> {
-        let client = self.transactions().client.load().as_ref().map(|client| client.with_timeout(within));
-        client.ok_or_else(|| CallError::unavailable(format!("{} has stopped", self.node())))
-    }
-
     /// The watched replicas.
     pub(crate) fn feeds(&self) -> &Feeds {
         &self.feeds
@@ -194,16 +183,6 @@ impl Parts {
         &self.level
     }
 
-    /// Opens outgoing connections.
-    pub(crate) fn dial(&self) -> &Arc<dyn Dial> {
-        &self.dial
-    }
-
-    /// Opens connections without TLS, to test whether a port accepts them.
-    pub(crate) fn bare_dial(&self) -> &Arc<dyn Dial> {
-        &self.bare_dial
-    }
-
     /// Stores the cluster state that the placement driver has observed.
     pub(crate) fn note_view(&self, view: Option<View>) {
         *self.view.lock() = view;
@@ -212,12 +191,6 @@ impl Parts {
     /// Returns the cluster state that the placement driver last observed, or `None` if the driver does not run on this node.
     pub(crate) fn view(&self) -> Option<View> {
         self.view.lock().clone()
-    }
-
-    /// Releases everything that keeps files open. Later calls fail because the node has stopped.
-    pub(crate) fn release(&self) {
-        self.replicas.release();
-        self.transactions.client.store(None);
     }
 
     /// The node's copy of the map.

@@ -3,8 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use arc_swap::ArcSwapOption;
-use kontiki_client::Client;
 use kontiki_types::PartitionId;
 use kontiki_types::txn::TxnId;
 use parking_lot::Mutex;
@@ -15,9 +13,6 @@ use super::commit_queue::CommitQueue;
 /// The node's in-memory transaction state.
 #[derive(Default)]
 pub(crate) struct Transactions {
-    /// The client that sends transaction steps while the node runs. It has its own connections, so that forwarded calls that wait
-    /// for a lock cannot delay the step that releases the lock.
-    pub(crate) client: ArcSwapOption<Client>,
     pub(crate) queue: CommitQueue,
     /// Committed transactions that all participants have resolved. The resolver can delete their commit decisions.
     pub(crate) resolved: Mutex<BTreeSet<TxnId>>,

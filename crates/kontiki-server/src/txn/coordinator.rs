@@ -50,7 +50,7 @@ pub(crate) async fn commit(
     expected: Vec<PartitionId>,
     within: Duration,
 ) -> CommitResult {
-    this.client(within)?.learn(std::slice::from_ref(home));
+    this.network.client(within)?.learn(std::slice::from_ref(home));
 
     let within = within.min(TIMEOUT_MAX);
     let id = TxnId { session: request.session, sequence: request.sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 };
@@ -98,7 +98,7 @@ async fn answer(this: &ThisNode, mut phases: watch::Receiver<Phase>) -> CommitRe
 
 /// Returns how long a caller may take to retry, if another node redirects it first.
 fn retried_within(this: &ThisNode) -> Duration {
-    this.allow(RETRIED_WITHIN, 3)
+    this.network.allow(RETRIED_WITHIN, 3)
 }
 
 struct Coordinator {
@@ -244,7 +244,7 @@ impl Coordinator {
                     // The network may have become slow during the attempt.
                     self.enter_queue();
                     if self.queued.is_some() {
-                        self.within = self.within.max(this.round_trip() * CONFLICT_ROUND_TRIPS);
+                        self.within = self.within.max(this.network.round_trip() * CONFLICT_ROUND_TRIPS);
                     }
 
                     // Retry a conflict while the caller still waits and time remains. Release the locks before waiting, so that
@@ -282,7 +282,7 @@ impl Coordinator {
 
     /// Takes a place in the queue if the network is slow. If another coordinator has one for the same request, returns its phase instead.
     fn enter_queue(&mut self) -> Option<watch::Receiver<Phase>> {
-        if self.queued.is_some() || self.this.round_trip() < QUEUED_FROM {
+        if self.queued.is_some() || self.this.network.round_trip() < QUEUED_FROM {
             return None;
         }
 
@@ -313,7 +313,7 @@ impl Coordinator {
 
         // The previous commit is sending its `Resolve` now. A head start lets that arrive first, and is two round trips quicker than
         // waiting for its reply.
-        sleep(self.this.round_trip() / 4).await;
+        sleep(self.this.network.round_trip() / 4).await;
         self.phase.send_replace(Phase::Preparing);
         self.started = Instant::now();
         Ok(())
@@ -435,7 +435,7 @@ impl Coordinator {
         let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
         let is_large = self.txn.size_bytes() >= LARGE_BYTES_MIN;
         let _preparing = is_large.then(|| Preparing::begin(&self.this, self.id));
-        let prepare_timeout = if is_large { Duration::MAX } else { self.this.allow(LOCK_TIMEOUT, 2) };
+        let prepare_timeout = if is_large { Duration::MAX } else { self.this.network.allow(LOCK_TIMEOUT, 2) };
         parts.sort_by_key(|(participant, _)| Some(participant.id) == self.contended);
         if (parts.len() == 1 || self.id.attempt > 0)
             && let Some((participant, step)) = parts.pop()
@@ -459,7 +459,7 @@ impl Coordinator {
 
     /// Resolves the attempt on its participants. Failures are left to the transaction resolvers.
     async fn resolve(&self, decision: Option<Decision>, ranges: &[KeyRange]) {
-        let Ok(steps) = Steps::of(&self.this, self.this.allow(LOCK_TIMEOUT, 2)) else { return };
+        let Ok(steps) = Steps::of(&self.this, self.this.network.allow(LOCK_TIMEOUT, 2)) else { return };
         if steps.resolve(self.id, decision, ranges).await.is_ok() && decision.is_some() {
             self.this.transactions().resolved.lock().insert(self.id);
         }

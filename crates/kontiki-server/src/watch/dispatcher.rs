@@ -149,7 +149,7 @@ impl Dispatcher {
             && descriptor.clock == ClockKind::Hybrid
             && let Some(start) = self.first_key_in_use(&descriptor.range)
             && let Some((namespace, start)) = key::split_internal(&start)
-            && let Ok(client) = self.this.client(TICK)
+            && let Ok(client) = self.this.network.client(TICK)
         {
             // Ignore a failure, because the write is repeated the next time that the clock is due to advance.
             let client = client.in_namespace(namespace);

@@ -66,7 +66,7 @@ fn names(table: &Namespaces, id: NamespaceId) -> Vec<String> {
 
 /// Returns a version above every version that a namespace has issued, or will issue before all nodes know of the change.
 async fn version_above(this: &ThisNode, former: NamespaceId) -> Version {
-    let newest = match this.client(this.allow(CLOCKS_TIMEOUT, 5)) {
+    let newest = match this.network.client(this.network.allow(CLOCKS_TIMEOUT, 5)) {
         Ok(client) => client.in_namespace(former).snapshot_version().await.unwrap_or_default(),
         Err(_) => Version::ZERO,
     };

@@ -206,7 +206,7 @@ impl Founding<'_> {
 async fn ask(this: &ThisNode, (id, addr): &(NodeId, String), report_sender: &mpsc::Sender<MemberReport>) -> Infallible {
     // The member may start at any moment, so no request may be delayed by the circuit breaker.
     let options = ClientOptions { breaker_failures: u32::MAX, ..ClientOptions::default() };
-    let member = remote(this.dial(), addr, None, &options).ok();
+    let member = remote(&this.network.dial, addr, None, &options).ok();
     loop {
         if let Some(member) = &member
             && let Some((status, map)) = belonging::ask(member, REQUEST_TIMEOUT).await

@@ -43,7 +43,7 @@ async fn verify(this: &ThisNode) {
 }
 
 async fn probe(this: &ThisNode, addr: &str) {
-    let status = async { this.member_at(addr)?.status(REQUEST_TIMEOUT).await }.await;
+    let status = async { this.network.member_at(addr)?.status(REQUEST_TIMEOUT).await }.await;
     let on_this_store = status.ok().filter(|status| status.node.store == Some(this.own.identity().store));
 
     let leads_here = on_this_store.as_ref().is_some_and(|status| status.node.incarnation.nonce == this.own.incarnation().nonce);

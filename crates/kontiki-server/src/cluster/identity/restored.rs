@@ -93,7 +93,7 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
     // Check for another restored node again, because nodes that start at the same moment cannot see each other until they serve.
     let cluster = this.own.identity().cluster;
     let cluster_name = this.own.identity().cluster_name.clone();
-    let mut answers = ask_all(this.dial(), &others(members, own), REQUEST_TIMEOUT).await;
+    let mut answers = ask_all(&this.network.dial, &others(members, own), REQUEST_TIMEOUT).await;
     answers.retain(|other| other.cluster != cluster && other.stage == Stage::HasMap);
 
     let if_empty = Applicant { id: own, cluster, cluster_name, members: members.to_vec(), ..Applicant::default() };

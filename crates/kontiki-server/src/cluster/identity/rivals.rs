@@ -57,9 +57,9 @@ async fn look(this: &ThisNode, configured: &[String]) {
     let own = (!doubtful.is_empty()).then(|| Answer::new(&this.own.info().addr, &this.now(), &map));
     let Some(own) = own.filter(|own| own.stage >= Stage::HadMap) else { return this.note_problems("rivals", None) };
 
-    let mut others = ask_all(this.dial(), &Vec::from_iter(doubtful), REQUEST_TIMEOUT).await;
+    let mut others = ask_all(&this.network.dial, &Vec::from_iter(doubtful), REQUEST_TIMEOUT).await;
     if others.iter().any(|other| other.cluster != own.cluster) {
-        others.extend(ask_all(this.dial(), &proven, REQUEST_TIMEOUT).await);
+        others.extend(ask_all(&this.network.dial, &proven, REQUEST_TIMEOUT).await);
     }
 
     match decide(Holding::Data(&own), &others) {
@@ -67,7 +67,7 @@ async fn look(this: &ThisNode, configured: &[String]) {
         Decision::Yield(rival) => {
             // The other members decide only while all respond, so stay until they have asked too.
             sleep(3 * ASK_SOON).await;
-            let peers = ask_all(this.dial(), &proven, REQUEST_TIMEOUT).await;
+            let peers = ask_all(&this.network.dial, &proven, REQUEST_TIMEOUT).await;
             if peers.iter().all(|peer| peer.cluster != own.cluster || peer.content != Content::Written) {
                 yield_to(this, rival).await;
             }

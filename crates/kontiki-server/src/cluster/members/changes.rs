@@ -258,7 +258,7 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
 
 /// Returns whether a process listens at an address. A joining node accepts connections, but answers no requests yet.
 async fn accepts_connections(this: &ThisNode, addr: &str) -> bool {
-    let dialled = timeout(this.allow(PROBE_TIMEOUT, 1), this.bare_dial().dial(addr.to_owned())).await;
+    let dialled = timeout(this.network.allow(PROBE_TIMEOUT, 1), this.network.bare_dial.dial(addr.to_owned())).await;
     matches!(dialled, Ok(Ok(_)))
 }
 
@@ -276,7 +276,7 @@ pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatu
 
 /// Like [`answer`], but uses the address even if the node is this one.
 async fn probe(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatus> {
-    let status = this.member_at(&node.addr).ok()?.status(this.allow(PROBE_TIMEOUT, 3)).await.ok()?;
+    let status = this.network.member_at(&node.addr).ok()?.status(this.network.allow(PROBE_TIMEOUT, 3)).await.ok()?;
     stranger(node, &status).is_none().then_some(status)
 }
 

@@ -39,7 +39,7 @@ struct Leave<'a> {
 
 /// Decommissions this node, and waits until it is no longer a member.
 pub(crate) async fn run(this: &ThisNode, client: &Client, within: Duration) -> Result<(), Error> {
-    let client = client.with_timeout(this.allow(REQUEST_TIMEOUT, 6));
+    let client = client.with_timeout(this.network.allow(REQUEST_TIMEOUT, 6));
     let mut leave =
         Leave { this, client, obstacle: Some("the cluster has not answered its request".to_owned()), has_asked: false };
 

@@ -57,7 +57,9 @@ pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Res
 /// volume is mounted again.
 async fn check_not_displaced(this: &ThisNode, map: &PartitionMap, addr: &str) -> Result<(), CallError> {
     let Some(NodeInfo { id, addr, .. }) = map.node_at(addr).filter(|node| node.state.is_member()) else { return Ok(()) };
-    let Ok(status) = this.member_at(addr)?.status(this.allow(REQUEST_TIMEOUT / 4, 3)).await else { return Ok(()) };
+    let Ok(status) = this.network.member_at(addr)?.status(this.network.allow(REQUEST_TIMEOUT / 4, 3)).await else {
+        return Ok(());
+    };
     let Some(former) = map.node(status.node.id).filter(|node| !node.state.is_member()) else { return Ok(()) };
     Err(Reject::invalid(format!(
         "the former member {} runs at {addr}, but {id} has replaced it there; run `kontiki node remove {id}` and then `kontiki node \
@@ -154,7 +156,8 @@ async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<
     }
 
     let has_left = rejoins && map.node(node).is_some_and(|own| own.state == NodeState::Gone);
-    let is_readmitted = if has_left { Ok(true) } else { is_readmitted(this.dial(), Some(identity.cluster), &map, &addr).await };
+    let is_readmitted =
+        if has_left { Ok(true) } else { is_readmitted(&this.network.dial, Some(identity.cluster), &map, &addr).await };
     if !is_readmitted.map_err(|error| error.to_string())? || this.is_lost() {
         return Ok(());
     }

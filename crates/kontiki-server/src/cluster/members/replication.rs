@@ -32,7 +32,7 @@ pub(crate) async fn factors(this: &ThisNode, map: &PartitionMap) -> Option<Repli
     match this.replicas.get(PartitionId::SYSTEM) {
         Some(system) => this.system.read(&system).await.ok().map(|held| Replication::clone(&held.replication)),
         None => {
-            let client = this.client(REQUEST_TIMEOUT).ok()?;
+            let client = this.network.client(REQUEST_TIMEOUT).ok()?;
             client.replication().await.ok()
         }
     }

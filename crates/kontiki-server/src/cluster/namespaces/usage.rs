@@ -68,7 +68,7 @@ pub(crate) async fn total(this: &ThisNode) -> Usages {
 }
 
 async fn of_others(this: &ThisNode, query: &UsageQuery) -> Vec<(NodeId, Usages)> {
-    let (Ok(client), map) = (this.poller(REQUEST_TIMEOUT), this.map_copy().current()) else { return Vec::new() };
+    let (Ok(client), map) = (this.network.poller(REQUEST_TIMEOUT), this.map_copy().current()) else { return Vec::new() };
     let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
     let ask = async |node| Some((node, client.usages_of(node, query).await.ok()?));
     join_all(others.map(|node| ask(node.id))).await.into_iter().flatten().collect()

@@ -123,7 +123,7 @@ async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
 }
 
 async fn fetch_map(this: &ThisNode, addr: &str) {
-    if let Ok(node) = this.member_at(addr)
+    if let Ok(node) = this.network.member_at(addr)
         && let Ok(map) = node.map(REQUEST_TIMEOUT).await
     {
         hear_unless_forked(this, &map).await;
@@ -131,7 +131,7 @@ async fn fetch_map(this: &ThisNode, addr: &str) {
 }
 
 async fn status_at(this: &ThisNode, addr: &str) -> Option<NodeStatus> {
-    let status = this.member_at(addr).ok()?.status(REQUEST_TIMEOUT).await;
+    let status = this.network.member_at(addr).ok()?.status(REQUEST_TIMEOUT).await;
     status.inspect_err(|error| tracing::debug!(addr, %error, "no node of this cluster answers there")).ok()
 }
 

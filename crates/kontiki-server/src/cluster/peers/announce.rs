@@ -56,7 +56,7 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
     let join = Join { addr: addr.clone(), store, zone, cluster_name, former: None, level: this.level().known() };
     let mut last = "there is no other member".to_owned();
     for other in known.nodes.iter().filter(|other| other.id != id && other.state.is_member()) {
-        let Ok(member) = this.member_at(&other.addr) else { continue };
+        let Ok(member) = this.network.member_at(&other.addr) else { continue };
 
         // An older copy of the directory has the same store id, and must not take the address from the original. A member that has
         // moved too gives no map, but needs the announcement to find this node.

@@ -38,7 +38,7 @@ pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver
     let look = |node| {
         let dial = dial.clone();
         let addr = this.map_copy().addr(node);
-        let within = this.allow(REFUSED_TIMEOUT, 2);
+        let within = this.network.allow(REFUSED_TIMEOUT, 2);
         async move {
             let has_died = match addr {
                 Some(addr) => has_died(dial.as_ref(), &addr, within).await,

@@ -37,7 +37,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
 }
 
 async fn probe(this: &ThisNode, peers: &Peers, peer: NodeId) {
-    let defect = match peers.probe(this.own.identity(), peer, this.allow(STEP_TIMEOUT, 3)).await {
+    let defect = match peers.probe(this.own.identity(), peer, this.network.allow(STEP_TIMEOUT, 3)).await {
         Probed::Sound => None,
         Probed::Defective(defect) => Some(defect),
         Probed::Inconclusive => return,

@@ -148,7 +148,7 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
         if maps >= MAPS_PER_SUSPICION && !of_holders.contains(&addr) {
             continue;
         }
-        match map_at(&addr, this.dial(), this.own.identity().cluster).await {
+        match map_at(&addr, &this.network.dial, this.own.identity().cluster).await {
             Ok(told) if !told.partitions.is_empty() && hear_unless_forked(this, &told).await => {
                 if !suspected {
                     return;
@@ -197,7 +197,7 @@ pub(crate) async fn hear_unless_forked(this: &ThisNode, told: &PartitionMap) -> 
         let known = copy.member(node.id).unwrap_or_default().incarnation;
         if known.starts > 0 && known.nonce != node.incarnation.nonce {
             asked.push(async move {
-                let status = this.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?;
+                let status = this.network.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?;
                 let nonce = node.incarnation.nonce;
                 (status.node.incarnation.nonce == nonce && status.is_older_copy_of(known)).then_some((node.id, nonce))
             });

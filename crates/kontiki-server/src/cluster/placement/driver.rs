@@ -169,7 +169,7 @@ impl Driver {
         if known.partitions.is_empty() {
             return POLL_SOON;
         }
-        let Ok(poller) = self.this.poller(CALL_TIMEOUT) else { return POLL_EVERY };
+        let Ok(poller) = self.this.network.poller(CALL_TIMEOUT) else { return POLL_EVERY };
         let heard = &self.heard;
         let pinged = self.this.round_trips().answered();
         let dead_after = self.dead_after;
@@ -410,11 +410,11 @@ impl Driver {
         };
         let done = match step.clone() {
             Step::TransferLeader { partition, from, to } if from == self.this.node() => {
-                self.own.transfer_leader(partition, to, self.this.allow(CALL_TIMEOUT, 6)).await.map_err(Error::from)
+                self.own.transfer_leader(partition, to, self.this.network.allow(CALL_TIMEOUT, 6)).await.map_err(Error::from)
             }
             Step::TransferLeader { partition, from, to } => self
                 .client
-                .with_timeout(self.this.allow(CALL_TIMEOUT, 7))
+                .with_timeout(self.this.network.allow(CALL_TIMEOUT, 7))
                 .place_leader(partition, from, to)
                 .await
                 .map_err(Error::from),

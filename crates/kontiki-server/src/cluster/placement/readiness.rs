@@ -127,7 +127,7 @@ impl Readiness {
 
     /// Checks that the placement driver is not about to assign a replica to this node.
     async fn check_nothing_is_to_come(&mut self, map: &PartitionMap) -> Result<(), String> {
-        let client = self.this.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
+        let client = self.this.network.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
         let statuses = of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
         let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).filter(|status| status.fault.is_none());
         let node = self.this.node();

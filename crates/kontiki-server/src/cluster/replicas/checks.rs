@@ -141,8 +141,8 @@ async fn has_diverged_replica(this: &ThisNode, descriptor: &Descriptor) -> bool 
 
     for replica in &descriptor.replicas {
         let addr = this.map_copy().addr(replica.node).filter(|_| replica.node != this.node());
-        let Some(member) = addr.and_then(|addr| this.member_at(&addr).ok()) else { continue };
-        let Ok(status) = member.status(this.allow(STATUS_WITHIN, 3)).await else { continue };
+        let Some(member) = addr.and_then(|addr| this.network.member_at(&addr).ok()) else { continue };
+        let Ok(status) = member.status(this.network.allow(STATUS_WITHIN, 3)).await else { continue };
         let fault = status.partitions.into_iter().find(|one| one.id == descriptor.id).and_then(|one| one.fault);
         if fault.is_some_and(|fault| fault.contains(DIVERGED)) {
             return true;
@@ -183,7 +183,7 @@ async fn give_up_damaged(this: &ThisNode) {
             let Some(descriptor) = map.get(partition) else { continue };
             let Some(own) = descriptor.replica_on(this.node()).filter(|own| own.id == replica) else { continue };
             let request = async {
-                let client = this.client(CALL_WITHIN)?;
+                let client = this.network.client(CALL_WITHIN)?;
                 match own.role {
                     Role::Voter if stopped.contains(&(partition, replica)) => Ok(()),
                     Role::Voter => {

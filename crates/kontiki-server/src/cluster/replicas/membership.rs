@@ -135,7 +135,7 @@ async fn check_have_applied_splits(this: &ThisNode, group: &Group, leaving: Vec<
         return Ok(());
     }
     for node in leaving {
-        let reports = this.client(OPEN_TIMEOUT)?.reports_of(node, None).await?;
+        let reports = this.network.client(OPEN_TIMEOUT)?.reports_of(node, None).await?;
         let mut held = reports.iter().filter(|report| report.descriptor.id == own.id && report.has_state);
         if held.any(|report| report.descriptor.epoch.bounds < own.epoch.bounds) {
             return Err(CallError::unavailable(format!("{node} has not applied the last split of {} yet", own.id)));

@@ -160,7 +160,7 @@ impl Repartitioner<'_> {
     /// Returns the partitions around a key. It first waits until the map is up to date for them and, if a split or merge is
     /// needed, until they are ready for it.
     async fn settled(&self, at: &[u8], bound: Bound) -> Result<(Around, Vec<ReplicaReport>), CallError> {
-        let until = Instant::now() + self.this.allow(SETTLE_TIMEOUT, 2);
+        let until = Instant::now() + self.this.network.allow(SETTLE_TIMEOUT, 2);
         loop {
             let mut nodes: Vec<_> =
                 Around::key(&self.this.system.read(self.system).await?.map, at)?.both().flat_map(nodes_of).collect();

@@ -78,7 +78,7 @@ pub(crate) async fn gather(
     nodes: impl Iterator<Item = NodeId>,
     settings: Option<PartitionSettings>,
 ) -> Vec<ReplicaReport> {
-    let Ok(client) = this.poller(REPORT_TIMEOUT) else { return Vec::new() };
+    let Ok(client) = this.network.poller(REPORT_TIMEOUT) else { return Vec::new() };
     join_all(nodes.map(|node| client.reports_of(node, settings))).await.into_iter().flatten().flatten().collect()
 }
 

@@ -190,7 +190,7 @@ impl Parts {
             loop {
                 scraped.notified().await;
                 for _ in 0..SURVEYS_PER_SCRAPE {
-                    let Ok(client) = self.poller(SURVEY_TIMEOUT) else { return };
+                    let Ok(client) = self.network.poller(SURVEY_TIMEOUT) else { return };
                     let problems = client.problems().await.ok();
                     *surveyed.lock() = problems;
                     sleep(SURVEY_EVERY).await;

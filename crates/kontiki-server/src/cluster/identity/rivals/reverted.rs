@@ -41,7 +41,9 @@ impl Reverted {
             let is_unseen = !self.compared.contains(&node.id) && this.map_copy().remembered(node.id).is_some();
             // This node refuses the messages of older copies, so it cannot become ready under their leadership.
             if is_unseen || self.older.contains_key(&node.id) || !this.is_ready() {
-                asked.push(async move { Some((node, this.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?)) });
+                asked.push(
+                    async move { Some((node, this.network.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?)) },
+                );
             }
         }
         for (node, status) in join_all(asked).await.into_iter().flatten() {

@@ -68,7 +68,7 @@ async fn passes(this: ThisNode, partition: PartitionId) -> Result<bool, Error> {
         return Ok(false);
     }
 
-    let mut check = this.client(SPAN_WITHIN)?.check_partition(partition).await?;
+    let mut check = this.network.client(SPAN_WITHIN)?.check_partition(partition).await?;
     while let Some(span) = check.next().await? {
         if span.finding.is_some() {
             return Ok(false);

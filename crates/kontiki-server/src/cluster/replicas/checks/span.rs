@@ -242,7 +242,7 @@ impl Comparison<'_> {
         request.stops = action == Some(Action::Stop);
         request.releases = action == Some(Action::Release);
 
-        let reply = self.this.client(self.pace.page_within)?.check_page(replica.node, request).await;
+        let reply = self.this.network.client(self.pace.page_within)?.check_page(replica.node, request).await;
         let why = match reply {
             Ok(Err(why)) if why == DIVERGED && self.pace.cause != Cause::Request => why,
             Ok(reply) => return Ok(reply),
