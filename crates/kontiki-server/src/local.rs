@@ -490,7 +490,11 @@ impl Endpoint for Local {
     fn map(&self, time: Duration) -> Answer<PartitionMap> {
         let local = self.clone();
         async move {
-            let map = if local.is_internal { local.this.advertised_map() } else { local.this.embedded_map(time).await? };
+            let map = if local.is_internal {
+                local.this.standing.advertised_map()
+            } else {
+                local.this.standing.embedded_map(time).await?
+            };
             Ok(Arc::unwrap_or_clone(map))
         }
         .boxed()
@@ -565,7 +569,7 @@ impl Endpoint for Local {
                 let allowed = self.authorize("Diagnostics/Problems", Need::Observe);
                 std::future::ready(allowed.map(|()| NodeResponse::Problems(self.this.own_problems()))).boxed()
             }
-            NodeRequest::Health => std::future::ready(Ok(NodeResponse::Health(self.this.is_ready()))).boxed(),
+            NodeRequest::Health => std::future::ready(Ok(NodeResponse::Health(self.this.standing.is_ready()))).boxed(),
             NodeRequest::Readmit(_) | NodeRequest::Readmissions | NodeRequest::Replication | NodeRequest::SetReplicas { .. } => {
                 let local = self.clone();
                 async move { local.bounded("membership", timeout, local.membership_now(request), CallError::unavailable).await }

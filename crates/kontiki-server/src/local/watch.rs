@@ -74,7 +74,7 @@ impl Local {
             }
             local.authorize("Watch/Partitions", Need::Map)?;
             maps.mark_unchanged();
-            let map = std::sync::Arc::unwrap_or_clone(local.this.verified_map().await?);
+            let map = std::sync::Arc::unwrap_or_clone(local.this.standing.verified_map().await?);
             Ok(Some((map, (local, maps))))
         };
         stream::try_unfold((self.called_from(Origin { is_counted: true, ..self.origin.clone() }), maps), next).boxed()

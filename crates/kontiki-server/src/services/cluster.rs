@@ -120,13 +120,13 @@ implement!(
         }
 
         async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
-            let map = self.local.this().verified_map().await.map_err(failed);
+            let map = self.local.this().standing.verified_map().await.map_err(failed);
             let response = map.map(|map| v1::NodesResponse { nodes: map.nodes.iter().map(convert::node_info_to).collect() });
             counted(&self.local, "Cluster/Nodes", response)
         }
 
         async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
-            let map = match self.local.this().verified_map().await {
+            let map = match self.local.this().standing.verified_map().await {
                 Ok(map) => self.local.this().authorizer.map_for(&origin(request.extensions()), map),
                 Err(error) => return counted(&self.local, "Cluster/Partitions", Err(failed(error))),
             };

@@ -81,11 +81,11 @@ impl Host for EtcdHost {
     }
 
     fn is_live(&self) -> bool {
-        self.0.not_live().is_none()
+        self.0.standing.not_live().is_none()
     }
 
     fn is_ready(&self) -> bool {
-        self.0.not_ready().is_none()
+        self.0.standing.not_ready().is_none()
     }
 
     fn disk_hangs(&self) -> bool {

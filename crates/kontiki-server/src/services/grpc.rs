@@ -197,7 +197,7 @@ async fn answer(
 pub(crate) async fn report_health(this: ThisNode, health: HealthReporter, every: Duration) {
     let mut told = None;
     loop {
-        let ready = this.is_ready();
+        let ready = this.standing.is_ready();
         if told != Some(ready) {
             let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
             for service in NAMED {

@@ -156,7 +156,7 @@ async fn page(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Ori
 /// Fails for a node that a scheduler should restart.
 async fn livez(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>) -> (StatusCode, String) {
     let Some(this) = probes.node.get() else { return (StatusCode::OK, "ok\n".to_owned()) };
-    match this.not_live() {
+    match this.standing.not_live() {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(fault) => probes.failing(&origin, &fault),
     }
@@ -164,7 +164,7 @@ async fn livez(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Or
 
 async fn readyz(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>) -> (StatusCode, String) {
     let Some(this) = probes.node.get() else { return probes.starting(&origin) };
-    match this.not_ready() {
+    match this.standing.not_ready() {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(why) => probes.failing(&origin, &why),
     }

@@ -72,7 +72,7 @@ impl Sender {
         checked.map_err(|denied| TransportError::Unreachable(denied.message))?;
 
         if message.to_store == self.this.own.identity().store {
-            self.this.note_reached();
+            self.this.network.note_reached();
         }
         Ok(message)
     }
@@ -110,7 +110,7 @@ implement!(
                 let why = format!("the ping is meant for n{} or another cluster, this is {}", asked.to_node_id, own.node);
                 return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));
             }
-            self.this.note_reached();
+            self.this.network.note_reached();
             self.this.links().note_pinged(NodeId(asked.from_node_id));
             let fsync_us = self.this.replicas.groups().map_or(0, |groups| groups.fsync_us());
             let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);

@@ -59,7 +59,7 @@ impl<S> Relay<S> {
 
 /// Forwards a call and returns its response.
 async fn pass_on(this: ThisNode, peers: Arc<Peers>, to: NodeId, mut request: Request<Body>) -> Result<Response<Body>, CallError> {
-    this.check_verified(&this.map_copy().current())?;
+    this.standing.check_verified(&this.map_copy().current())?;
     let _place = this.admission().forward()?;
     request.headers_mut().remove(NODE_METADATA);
     let origin = super::origin(request.extensions());

@@ -34,7 +34,7 @@ use crate::state::feeds::Feeds;
 use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
 use crate::state::this_node::{Parts, ThisNode};
-use crate::state::{Authorizer, Disk, MapCopy, Network, OwnIdentity, Replicas, Start, SystemPartition};
+use crate::state::{Authorizer, Disk, MapCopy, Network, OwnIdentity, Replicas, Standing, Start, SystemPartition};
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::{GRPC_SHARE, Incoming};
@@ -142,6 +142,9 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     let own =
         Arc::new(OwnIdentity::new(member.identity.clone(), start, member.level.clone(), links.map.clone(), replicas.clone()));
     let network = Arc::new(Network::new(env.dial.clone(), member.bare_dial.clone(), own.clone(), replicas.clone()));
+    let loops = ground.groups.loops().clone();
+    let standing =
+        Standing::new(own.clone(), links.map.clone(), replicas.clone(), system.clone(), loops.clone(), ports.stopping.clone());
     let parts = Parts {
         node: member.identity.node,
         version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
@@ -152,6 +155,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         authorizer,
         own,
         network,
+        standing: Arc::new(standing),
         map: links.map.clone(),
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),
@@ -164,15 +168,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         stopping: ports.stopping.clone(),
         aborting: ports.aborting.clone(),
         started: Instant::now(),
-        loops: ground.groups.loops().clone(),
-        excluded: Default::default(),
-        refused: Default::default(),
-        leave_calls: Default::default(),
-        lost: Default::default(),
-        may_start_again: false.into(),
-        unannounced: Default::default(),
-        is_reached: false.into(),
-        catching_up: Some("its replicas have not been checked yet".to_owned()).into(),
+        loops,
         view: Default::default(),
         leaders: Default::default(),
         round_trips: Default::default(),
@@ -182,7 +178,6 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         usage: Default::default(),
         fitness: Default::default(),
         problems: Default::default(),
-        verification: watch::Sender::default(),
         requested_check: Default::default(),
     };
 

@@ -79,7 +79,7 @@ async fn watch_port(this: ThisNode, front: Front, own_guard: Option<Arc<dyn Guar
     let mut refusals = 0;
     let mut logged = None;
     loop {
-        let refusal = front.refusal().filter(|_| this.is_ready());
+        let refusal = front.refusal().filter(|_| this.standing.is_ready());
         refusals = if refusal.is_some() { refusals + 1 } else { 0 };
         let refused = refusal.filter(|_| refusals >= REFUSALS_MIN).map(|why| {
             let summary = format!("the etcd port of {node} refuses all calls, because it has no namespace to serve");

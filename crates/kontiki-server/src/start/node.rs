@@ -28,6 +28,7 @@ use crate::cluster::members::leave;
 use crate::start::assembly::{Assembled, assemble};
 use crate::start::ending;
 use crate::start::site::BuilderOptions;
+use crate::state::Cause;
 use crate::state::metrics::Form;
 
 /// How often readiness is checked for callers of [`Node::ready`].
@@ -116,12 +117,12 @@ impl Node {
     /// `Unavailable` with what was still missing.
     pub async fn ready(&self, within: Duration) -> Result<(), Error> {
         let waited = timeout(within, async {
-            while !self.parts.this.is_ready() {
+            while !self.parts.this.standing.is_ready() {
                 sleep(READY_EVERY).await;
             }
         });
         waited.await.map_err(|_| {
-            let why = self.parts.this.not_ready().unwrap_or_else(|| "it became ready just now".to_owned());
+            let why = self.parts.this.standing.not_ready().unwrap_or_else(|| "it became ready just now".to_owned());
             let message = format!("{} is not ready after {} ms: {why}", self.id(), within.as_millis());
             Error::new(ErrorKind::Unavailable, message)
         })
@@ -166,7 +167,7 @@ impl Node {
     #[doc(alias = "decommission", alias = "drain")]
     pub async fn leave(&self, within: Duration) -> Result<(), Error> {
         let this = &self.parts.this;
-        let _until_stopped = this.leave_calls().token();
+        let _until_stopped = this.standing.leave_calls.token();
 
         Box::pin(leave::run(this, &self.parts.clients.host, within)).await?;
         tracing::info!(node = %self.id(), "the node has left its cluster");
@@ -262,7 +263,7 @@ impl Node {
     /// Returns why the node as a whole has failed, if it has. Individual replicas that have stopped are reported by
     /// [`Node::status`].
     pub fn fault(&self) -> Option<String> {
-        self.parts.this.fault()
+        self.parts.this.standing.fault()
     }
 
     /// Waits until the data directory is deleted, moved or replaced while the node runs, and returns the reason. The node then no
@@ -276,8 +277,11 @@ impl Node {
     /// It also returns if a copy of the directory runs elsewhere, or if the other members have gone on without this restored node.
     /// The message then explains how to proceed.
     pub async fn lost(&self) -> Error {
-        let why = self.parts.this.lost().await;
-        Error::new(if self.parts.this.may_start_again() { ErrorKind::Unavailable } else { ErrorKind::Storage }, why)
+        let why = self.parts.this.standing.lost().await;
+        Error::new(
+            if self.parts.this.standing.has(Cause::StartsAgain) { ErrorKind::Unavailable } else { ErrorKind::Storage },
+            why,
+        )
     }
 
     /// The replicas, for tools that observe a node from inside its process; `None` once it has stopped. Holding them
@@ -290,7 +294,7 @@ impl Node {
     /// The node's copy of the partition map, even if it withholds the map from callers. For the simulator's invariants.
     #[doc(hidden)]
     pub fn held_map(&self) -> PartitionMap {
-        Arc::unwrap_or_clone(self.parts.this.advertised_map())
+        Arc::unwrap_or_clone(self.parts.this.standing.advertised_map())
     }
 
     /// Revokes the certificate keys of nodes that a former cluster had removed. For `restore` and `recover`, whose node is the

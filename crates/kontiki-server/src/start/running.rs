@@ -294,7 +294,7 @@ impl Running {
             let _ = timeout(self.this.network.allow(FINISH_TIMEOUT, 2), self.idle()).await;
             // Do not flush if the data directory was deleted, moved or replaced. Another directory with the same file names may
             // have taken its place.
-            if !self.this.is_lost() {
+            if !self.this.standing.is_lost() {
                 upkeep::before_stop(&self.this).await;
                 let _ = timeout(FLUSH_TIMEOUT, self.ground.groups.flush()).await;
             }

@@ -27,6 +27,7 @@ use crate::base::layout::{IDENTITY_FILE, JOINING_FILE, STARTS_FILE};
 use crate::base::small_file;
 use crate::directory::identity::Identity;
 use crate::directory::incarnation;
+use crate::state::Cause;
 use crate::state::this_node::ThisNode;
 
 /// The interval between checks.
@@ -47,10 +48,10 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
             biased;
             // Handle the cluster's refusal immediately, even if the node is stopping. If the node were restarted before its
             // counter is reset, it would look like a newer incarnation.
-            () = this.refused(), if !is_refused => {
+            () = this.standing.refused(), if !is_refused => {
                 is_refused = true;
                 if let Some(why) = begin_again(&this, &dir).await {
-                    return if finds_itself { this.note_start_again(why) } else { this.note_lost(why) };
+                    return this.standing.exclude(if finds_itself { Cause::StartsAgain } else { Cause::Lost }, why);
                 }
             }
             () = this.stopping().cancelled() => return,
@@ -75,7 +76,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
 
         match this.disk.blocking(look).await {
             Ok(Err(why)) => {
-                return this.note_lost(format!(
+                return this.standing.exclude(Cause::Lost, format!(
                     "data directory {} {why} while the node ran; bring it back and start the node again, or start it with an empty directory: then it joins as \
                      a new node, and the others restore its replicas",
                     dir.path().display()

@@ -1,6 +1,7 @@
 //! How does this node call other nodes, and how long does it wait for them? Raft messages use `transport` instead.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -18,13 +19,27 @@ pub(crate) struct Network {
     /// The client for internal requests, while the node runs. It has its own connections, so that forwarded calls that wait for a
     /// lock cannot delay the transaction step that releases the lock.
     client: ArcSwapOption<Client>,
+    /// Whether a message that another member addressed to this node has arrived since its start.
+    is_reached: AtomicBool,
     own: Arc<OwnIdentity>,
     replicas: Arc<Replicas>,
 }
 
 impl Network {
     pub(crate) fn new(dial: Arc<dyn Dial>, bare_dial: Arc<dyn Dial>, own: Arc<OwnIdentity>, replicas: Arc<Replicas>) -> Self {
-        Self { dial, bare_dial, client: ArcSwapOption::empty(), own, replicas }
+        Self { dial, bare_dial, client: ArcSwapOption::empty(), is_reached: AtomicBool::new(false), own, replicas }
+    }
+
+    /// Records that another member has opened a connection to this node, and sent a message that is meant for it.
+    pub(crate) fn note_reached(&self) {
+        if !self.is_reached() {
+            self.is_reached.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns whether [`Self::note_reached`] was called.
+    pub(crate) fn is_reached(&self) -> bool {
+        self.is_reached.load(Ordering::Relaxed)
     }
 
     /// Sets the client for internal requests. It holds the node's state, so a stopped node must set `None`.

@@ -113,6 +113,11 @@ impl SystemPartition {
         self.access.confirmed_ago()
     }
 
+    /// Returns whether the cluster is closed, and this node has not confirmed its access rules since it started.
+    pub(super) fn awaits_rules(&self) -> bool {
+        self.access.is_closed() && self.rules_age().is_none()
+    }
+
     /// Subscribes to changes of this node's replica of the system partition.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.clone()

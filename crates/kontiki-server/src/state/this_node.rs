@@ -1,26 +1,21 @@
 //! The state of this node: its identity, its replicas, its faults, and its copy of the map. Background loops update it, and
 //! calls read it.
 
-mod peers;
 mod problems;
 mod sizes;
 mod status;
-mod verification;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use kontiki_placement::View;
 use kontiki_raft::{Group, Loops};
 use kontiki_types::partitioning::{Figures, PartitionSettings};
 use kontiki_types::{ClusterLevel, NodeId};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-pub(crate) use self::verification::SNAPSHOT_RECIPES;
 use crate::state::admission::Admission;
 use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
@@ -34,7 +29,7 @@ use crate::state::slow_calls::SlowCalls;
 use crate::state::tenants::Tenants;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
-use crate::state::{Access, Authorizer, Disk, MapCopy, Network, OwnIdentity, Replicas, SystemPartition};
+use crate::state::{Access, Authorizer, Disk, MapCopy, Network, OwnIdentity, Replicas, Standing, SystemPartition};
 
 /// The state of this node. Cheap to clone.
 pub(crate) type ThisNode = Arc<Parts>;
@@ -58,6 +53,8 @@ pub(crate) struct Parts {
     pub own: Arc<OwnIdentity>,
     /// How does this node call other nodes?
     pub network: Arc<Network>,
+    /// May this node serve, is it ready, and if not, why?
+    pub standing: Arc<Standing>,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
     /// The node's TLS layer and its copy of the access rules.
@@ -82,21 +79,6 @@ pub(crate) struct Parts {
     pub aborting: CancellationToken,
     pub started: Instant,
     pub loops: Loops,
-    /// Why this node must not take part in the cluster, if it is excluded.
-    pub excluded: Mutex<Option<String>>,
-    /// Set once the node is excluded from the cluster and the map that shows this has been published.
-    pub refused: CancellationToken,
-    pub leave_calls: TaskTracker,
-    /// Set when the data directory has been deleted, moved or replaced.
-    pub lost: CancellationToken,
-    /// Whether a restart recovers from the loss of the data directory, by joining as a new node.
-    pub may_start_again: AtomicBool,
-    /// Why the other members do not use the address of this node.
-    pub unannounced: Mutex<Option<String>>,
-    /// Whether a message that another member addressed to this node has arrived since its start.
-    pub is_reached: AtomicBool,
-    /// What the node is still waiting for after its start, or `None` once its replicas have caught up.
-    pub catching_up: Mutex<Option<String>>,
     /// The cluster state that the placement driver last observed, while the driver runs on this node.
     pub view: Mutex<Option<View>>,
     pub leaders: Leaders,
@@ -107,7 +89,6 @@ pub(crate) struct Parts {
     pub usage: UsageBook,
     pub fitness: Fitness,
     pub problems: problems::Noted,
-    pub verification: watch::Sender<verification::Verification>,
     /// Held during a replica check that a caller has requested.
     pub requested_check: tokio::sync::Mutex<()>,
 }
@@ -245,74 +226,5 @@ impl Parts {
     /// Set when the stopping node aborts its remaining work.
     pub(crate) fn aborting(&self) -> &CancellationToken {
         &self.aborting
-    }
-
-    /// Records that this node must not take part in its cluster, for example because its id belongs to a node whose disk
-    /// was lost. Stops its replicas, so that they no longer vote or acknowledge.
-    pub(crate) fn note_excluded(&self, why: String) {
-        let mut excluded = self.excluded.lock();
-        if excluded.as_ref() == Some(&why) {
-            return;
-        }
-        tracing::error!(node = %self.node(), "{why}");
-        if excluded.replace(why).is_none()
-            && let Some(groups) = self.replicas.groups()
-        {
-            tokio::spawn(async move { groups.shutdown().await });
-        }
-    }
-
-    /// Records that the data directory has been lost, and stops the replicas.
-    pub(crate) fn note_lost(&self, why: String) {
-        self.note_excluded(why);
-        self.lost.cancel();
-    }
-
-    /// Like [`Self::note_lost`], for a data directory whose next start joins the cluster as a new node.
-    pub(crate) fn note_start_again(&self, why: String) {
-        self.may_start_again.store(true, Ordering::Release);
-        self.note_lost(why);
-    }
-
-    /// Returns whether [`Self::note_start_again`] was called.
-    pub(crate) fn may_start_again(&self) -> bool {
-        self.may_start_again.load(Ordering::Acquire)
-    }
-
-    /// Waits until the data directory is lost, and returns what happened to it.
-    pub(crate) async fn lost(&self) -> String {
-        self.lost.cancelled().await;
-        self.excluded.lock().clone().unwrap_or_default()
-    }
-
-    /// Returns whether the data directory has been lost.
-    pub(crate) fn is_lost(&self) -> bool {
-        self.lost.is_cancelled()
-    }
-
-    /// Signals that the map that excludes this node has been published.
-    pub(crate) fn note_refused(&self) {
-        self.refused.cancel();
-    }
-
-    /// Waits until this node is excluded and its copy of the map reflects that.
-    pub(crate) async fn refused(&self) {
-        self.refused.cancelled().await;
-    }
-
-    /// Whether this node must not take part in the cluster.
-    pub(crate) fn is_excluded(&self) -> bool {
-        self.excluded.lock().is_some()
-    }
-
-    /// Records why the other members do not use this node's address, or `None` if they do.
-    pub(crate) fn note_unannounced(&self, why: Option<String>) {
-        let mut known = self.unannounced.lock();
-        if *known != why {
-            if let Some(why) = &why {
-                tracing::warn!(node = %self.node(), "{why}");
-            }
-            *known = why;
-        }
     }
 }

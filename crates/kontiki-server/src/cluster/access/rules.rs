@@ -114,7 +114,7 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
     let access = this.access();
     let mut has_failed = false;
     let mut adopted = access.adopted.subscribe();
-    while adopted.wait_for(|version| *version > *access.kept.borrow()).await.is_ok() && !this.is_lost() {
+    while adopted.wait_for(|version| *version > *access.kept.borrow()).await.is_ok() && !this.standing.is_lost() {
         let policy = Arc::clone(&access.policy());
         let dir = dir.clone();
         let version = policy.rules().head.version;

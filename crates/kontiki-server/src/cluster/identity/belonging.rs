@@ -29,7 +29,7 @@ use kontiki_types::{ClusterId, NodeId, StoreId};
 
 pub(crate) use self::answer::{Answer, Content, Stage, ask, ask_all};
 use crate::directory::cluster_ids::{began_alone, may_be_same};
-use crate::state::this_node::SNAPSHOT_RECIPES;
+use crate::state::SNAPSHOT_RECIPES;
 
 /// What a node holds.
 #[derive(Clone, Copy)]

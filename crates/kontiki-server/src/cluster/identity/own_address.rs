@@ -1,4 +1,4 @@
-//! Asks who runs at this node's address in the map, until the node is verified (`state::this_node::verification`). A recent copy
+//! Asks who runs at this node's address in the map, until the node is verified (`state::standing::verification`). A recent copy
 //! of a data directory looks like a newer start of the original, so only the running original gives it away.
 
 use std::time::Duration;
@@ -6,7 +6,8 @@ use std::time::Duration;
 use kontiki_client::{Client, Endpoint as _, backoff};
 use tokio::time::sleep;
 
-use crate::state::this_node::{SNAPSHOT_RECIPES, ThisNode};
+use crate::state::this_node::ThisNode;
+use crate::state::{Cause, Event, SNAPSHOT_RECIPES};
 
 /// The timeout of a probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -17,7 +18,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 /// Runs until the node stops or is rejected. `clients` serve the node's callers, and forget their maps after a rejection.
 pub(crate) async fn run(this: ThisNode, clients: [Client; 2]) {
     tokio::select! {
-        () = this.rejected() => clients.iter().for_each(Client::forget_map),
+        () = this.standing.rejected() => clients.iter().for_each(Client::forget_map),
         () = verify(&this) => {}
         () = this.stopping().cancelled() => {}
     }
@@ -28,7 +29,7 @@ async fn verify(this: &ThisNode) {
     let mut retries = 0_u32;
     loop {
         let map = maps.borrow_and_update().clone();
-        let unverified = this.own.listed_addr(&map).filter(|_| !this.is_verified(&map));
+        let unverified = this.own.listed_addr(&map).filter(|_| !this.standing.is_verified(&map));
         if let Some(addr) = unverified {
             probe(this, addr).await;
         }
@@ -49,11 +50,11 @@ async fn probe(this: &ThisNode, addr: &str) {
     let leads_here = on_this_store.as_ref().is_some_and(|status| status.node.incarnation.nonce == this.own.incarnation().nonce);
     // A copy that was rejected must not stop the original.
     if !leads_here && on_this_store.is_some_and(|status| status.fault.is_none()) {
-        this.note_rejected(format!(
+        this.standing.exclude(Cause::Rejected, format!(
             "{} already runs at {addr}, so this data directory is a copy, or was replaced by one; stop this process, or start it \
              with an empty directory; {SNAPSHOT_RECIPES}",
             this.node()
         ));
     }
-    this.note_probe(addr.to_owned(), leads_here);
+    this.standing.note(Event::Probed { addr: addr.to_owned(), leads_here });
 }

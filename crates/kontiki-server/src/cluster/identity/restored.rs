@@ -27,6 +27,7 @@ use crate::base::small_file::{self, io_error};
 use crate::cluster::identity::belonging::{Applicant, Decision, Holding, Stage, ask_all, decide};
 use crate::cluster::system::audit;
 use crate::cluster::system::system_write::{leading, node_is, put_node};
+use crate::state::Cause;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a request to a member.
@@ -62,9 +63,9 @@ pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>, why: &str) 
     let identity = this.own.identity().clone();
     let forget = move || note_seen(dir.as_ref()).and_then(|()| identity.forget(dir.as_ref()));
     match this.disk.blocking(forget).await {
-        Ok(Ok(())) => this.note_start_again(why.to_owned()),
-        Ok(Err(error)) => this.note_lost(error.to_string()),
-        Err(fault) => this.note_lost(fault.to_string()),
+        Ok(Ok(())) => this.standing.exclude(Cause::StartsAgain, why.to_owned()),
+        Ok(Err(error)) => this.standing.exclude(Cause::Lost, error.to_string()),
+        Err(fault) => this.standing.exclude(Cause::Lost, fault.to_string()),
     }
 }
 
@@ -99,7 +100,7 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
     let if_empty = Applicant { id: own, cluster, cluster_name, members: members.to_vec(), ..Applicant::default() };
     if let Decision::JoinRestored(other) = decide(Holding::Nothing(&if_empty), &answers) {
         let addr = &other.addr;
-        this.note_lost(format!(
+        this.standing.exclude(Cause::Lost, format!(
             "the member at {addr} has a restored cluster of its own; restore the backup on one member only, and start the others \
              with empty data directories"
         ));

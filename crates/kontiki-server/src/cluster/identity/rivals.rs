@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use crate::cluster::identity::belonging::{Answer, Content, Decision, Holding, Stage, ask_all, decide};
 use crate::directory::readmitted::Readmitted;
+use crate::state::Cause;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a request to a member.
@@ -29,7 +30,7 @@ const ASK_SOON: Duration = Duration::from_millis(500);
 /// Runs until the node stops, or no longer takes part in its cluster.
 pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
     let watching = async {
-        while !this.is_excluded() {
+        while !this.standing.is_excluded() {
             look(&this, &configured).await;
             let map = this.map_copy().current();
             let is_complete = map.nodes.iter().all(|node| node.store.is_some() || !node.state.is_member());
@@ -38,7 +39,7 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
     };
     let watching_copies = async {
         let mut reverted = reverted::Reverted::default();
-        while !this.is_excluded() {
+        while !this.standing.is_excluded() {
             sleep(ASK_EVERY).await;
             reverted.look(&this).await;
         }
@@ -74,8 +75,8 @@ async fn look(this: &ThisNode, configured: &[String]) {
         }
         stop => {
             if let Some(why) = stop.why_stop() {
-                this.note_rejected(why.clone());
-                this.note_lost(why);
+                this.standing.exclude(Cause::Rejected, why.clone());
+                this.standing.exclude(Cause::Lost, why);
             }
         }
     }
@@ -106,7 +107,10 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
 
     // The release that a lower limit keeps a rollback open for does not know the file READMITTED.
     if this.level().known() < Level::MEMBERSHIP {
-        return this.note_lost(format!("{why}; mount its volume, or empty the data directory of this node and start it again"));
+        return this.standing.exclude(
+            Cause::Lost,
+            format!("{why}; mount its volume, or empty the data directory of this node and start it again"),
+        );
     }
 
     let replicas = groups.all();
@@ -114,8 +118,10 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
     let data = replicas.iter().filter(|group| group.partition() != PartitionId::SYSTEM);
     // An entry that is not applied here may be an acknowledged write.
     if data.map(|group| group.status()).any(|now| now.clock > Version::ZERO || now.last_next > now.applied_next.max(1)) {
-        return this
-            .note_start_again(format!("{why}; a write may have arrived as it stopped, so start this node again, and choose"));
+        return this.standing.exclude(
+            Cause::StartsAgain,
+            format!("{why}; a write may have arrived as it stopped, so start this node again, and choose"),
+        );
     }
 
     let node = this.node();
@@ -123,10 +129,10 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
     let members = vec![rival.addr.clone()];
     let next = Readmitted { node, store, cluster: rival.cluster, cluster_name: rival.cluster_name.clone(), members };
     match this.disk.blocking(move || next.keep(dir.as_ref())).await.map_err(Into::into).flatten() {
-        Ok(()) => this.note_start_again(format!(
+        Ok(()) => this.standing.exclude(Cause::StartsAgain, format!(
             "{why}; start this node again, and it joins that cluster once that has a majority; if its volume was not mounted, mount it; \
              if most volumes are lost, follow docs/operate/repair.md#a-majority-is-lost"
         )),
-        Err(error) => this.note_lost(format!("{why}; {error}")),
+        Err(error) => this.standing.exclude(Cause::Lost, format!("{why}; {error}")),
     }
 }

@@ -80,8 +80,8 @@ impl Leave<'_> {
         if self.this.stopping().is_cancelled() {
             return Err(Error::new(ErrorKind::Stopped, format!("{node} was stopped before it had left; start it again first")));
         }
-        if self.this.is_excluded() {
-            let why = self.this.fault().unwrap_or_default();
+        if self.this.standing.is_excluded() {
+            let why = self.this.standing.fault().unwrap_or_default();
             return Err(Error::new(ErrorKind::Storage, format!("{node} cannot hand over its replicas: {why}")));
         }
         Ok(())
@@ -91,7 +91,7 @@ impl Leave<'_> {
     async fn request(&mut self, map: &PartitionMap) {
         let node = self.this.node();
         // A process on a copy of the data directory must not decommission the original.
-        let obstacle = match self.this.check_verified(map) {
+        let obstacle = match self.this.standing.check_verified(map) {
             Ok(()) => self.client.decommission(node).await.err().map(|error| error.to_string()),
             Err(error) => Some(error.to_string()),
         };
@@ -111,7 +111,7 @@ impl Leave<'_> {
 
     /// Records the progress in the data directory. Only a departure that this node has begun is recorded as completed.
     async fn record(&self, departure: Departure) {
-        let Some(dir) = self.this.disk.dir().filter(|_| !self.this.is_lost()) else { return };
+        let Some(dir) = self.this.disk.dir().filter(|_| !self.this.standing.is_lost()) else { return };
         let store = self.this.own.identity().store;
         let recording = self.this.disk.blocking(move || {
             let is_own = departure == Departure::Begun || Departure::read(dir.as_ref(), store).is_some();

@@ -23,6 +23,7 @@ use crate::base::env::{DataDir, Env};
 use crate::base::layout::{IDENTITY_FILE, storage};
 use crate::base::small_file;
 use crate::cluster::system::system_write;
+use crate::state::Cause;
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
@@ -60,7 +61,7 @@ pub(crate) async fn follow(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
 /// Activates a cluster level on this node. It first marks the data directory so that program versions without this level refuse
 /// the directory, because they would misread what is stored from now on. Returns `false` if the call must be retried.
 async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level) -> bool {
-    if this.is_excluded() {
+    if this.standing.is_excluded() {
         // The directory may have been reset, and must not get its old identity file back.
         return true;
     }
@@ -68,7 +69,7 @@ async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level)
     let node = this.node();
     let known = this.level().known();
     if level > known {
-        this.note_excluded(format!(
+        this.standing.exclude(Cause::NoMember, format!(
             "the cluster is at level {level}, and this program ({}) knows only {known}: {node} no longer takes part; start a newer version, with the same data \
              directory and without a lower level_max",
             env!("CARGO_PKG_VERSION")

@@ -29,6 +29,7 @@ use crate::base::remote::remote;
 use crate::cluster::system::system_write::node_is;
 use crate::cluster::system::{audit, system_write};
 use crate::directory::readmitted::Readmitted;
+use crate::state::Cause;
 use crate::state::origin::Origin;
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
@@ -133,8 +134,8 @@ pub(crate) async fn is_readmitted(
 /// `rejoins` means that the node needs no readmission once the departure of an earlier start is complete.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, rejoins: bool) {
     let waiting = async {
-        this.refused().await;
-        while !this.is_lost() {
+        this.standing.refused().await;
+        while !this.standing.is_lost() {
             if let Err(why) = look(&this, &dir, rejoins).await {
                 tracing::debug!(why, "it is not known whether this node has been readmitted");
             }
@@ -158,7 +159,7 @@ async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<
     let has_left = rejoins && map.node(node).is_some_and(|own| own.state == NodeState::Gone);
     let is_readmitted =
         if has_left { Ok(true) } else { is_readmitted(&this.network.dial, Some(identity.cluster), &map, &addr).await };
-    if !is_readmitted.map_err(|error| error.to_string())? || this.is_lost() {
+    if !is_readmitted.map_err(|error| error.to_string())? || this.standing.is_lost() {
         return Ok(());
     }
 
@@ -166,10 +167,11 @@ async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<
     let event = if has_left { "has left" } else { "was readmitted" };
     let dir = dir.clone();
     match this.disk.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
-        Ok(()) => this.note_start_again(format!(
-            "{node} {event}: start this node again, and it sets its data aside and joins as a new one"
-        )),
-        Err(error) => this.note_excluded(format!("{node} {event}, but cannot return yet: {error}")),
+        Ok(()) => this.standing.exclude(
+            Cause::StartsAgain,
+            format!("{node} {event}: start this node again, and it sets its data aside and joins as a new one"),
+        ),
+        Err(error) => this.standing.exclude(Cause::NoMember, format!("{node} {event}, but cannot return yet: {error}")),
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ use kontiki_client::{ClusterChange, Endpoint as _, Join};
 use kontiki_types::{CallError, NodeInfo, PartitionMap};
 use tokio::time::sleep;
 
+use crate::state::Event;
 use crate::state::this_node::ThisNode;
 
 /// The interval at which the announcement is repeated until the map has the new address.
@@ -26,11 +27,11 @@ pub(crate) async fn run(this: ThisNode) {
         let known = map.borrow_and_update().clone();
         if is_elsewhere(&this, &known) {
             tokio::select! {
-                told = announce(&this, &known) => this.note_unannounced(told.err()),
+                told = announce(&this, &known) => this.standing.note(Event::Unannounced(told.err())),
                 () = this.stopping().cancelled() => return,
             }
         } else {
-            this.note_unannounced(None);
+            this.standing.note(Event::Unannounced(None));
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
@@ -45,7 +46,7 @@ fn is_elsewhere(this: &ThisNode, known: &PartitionMap) -> bool {
     let own = this.own.info();
     let entry = known.node(own.id);
     entry.is_some_and(|entry| entry.store == own.store && entry.state.is_member() && entry.addr != own.addr)
-        && !this.is_excluded()
+        && !this.standing.is_excluded()
 }
 
 /// Tries the other members in turn until one has forwarded the announcement. The error tells the operator what to do.

@@ -110,7 +110,7 @@ pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept
         let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != this.node());
         let others: Vec<_> = others.map(|info| (info.id, info.addr.clone())).collect();
         let has_news = others.iter().any(|other| !kept.contains(other) && !this.own.identity().members.contains(other));
-        if has_news && this.level().allows(Level::BATCHED) && !this.is_excluded() {
+        if has_news && this.level().allows(Level::BATCHED) && !this.standing.is_excluded() {
             let dir = dir.clone();
             match this.disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
                 Ok(Ok(stored)) => kept = stored,

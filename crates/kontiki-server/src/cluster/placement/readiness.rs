@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::members::replication::{factors, with_factors};
 use crate::cluster::system::survey::{is_empty, of_the_right_nodes};
+use crate::state::Event;
 use crate::state::this_node::ThisNode;
 
 /// The bounds of the pause between two checks. The pause grows with the time since the node started.
@@ -61,12 +62,12 @@ pub(crate) async fn run(this: ThisNode, moves: bool) {
                 tracing::info!(node = %readiness.this.node(), "the node is not ready yet: {missing}");
                 has_logged = true;
             }
-            readiness.this.note_catching_up(Some(missing));
+            readiness.this.standing.note(Event::Waits(missing));
             let others = readiness.this.map_copy().others(readiness.this.node()).len();
             let pauses = if readiness.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
             sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX) * pauses as u32).await;
         }
-        readiness.this.note_catching_up(None);
+        readiness.this.standing.note(Event::CaughtUp);
         tracing::info!(node = %readiness.this.node(), "the node has its replicas, and they have caught up");
     };
     stopping.run_until_cancelled(waiting).await;
@@ -113,7 +114,7 @@ impl Readiness {
         // The instances of one release may reach only each other, so the placement driver must have registered a new node too.
         let is_registered = listed.incarnation != Incarnation::UNKNOWN || !is_empty(map, listed.id);
         let addr = self.this.own.info().addr;
-        if self.this.is_reached() && is_registered && listed.addr == addr {
+        if self.this.network.is_reached() && is_registered && listed.addr == addr {
             return Ok(());
         }
 

@@ -13,7 +13,7 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops or is excluded from the cluster.
 pub(crate) async fn run(this: ThisNode) {
-    while let Some(groups) = this.replicas.groups().filter(|_| !this.is_excluded()) {
+    while let Some(groups) = this.replicas.groups().filter(|_| !this.standing.is_excluded()) {
         let reopened = tokio::select! {
             reopened = groups.reopen_stopped() => reopened,
             () = this.aborting().cancelled() => return,

@@ -13,7 +13,8 @@ use tokio::time::sleep;
 
 use crate::cluster::replicas::replica;
 use crate::state::map::merge;
-use crate::state::this_node::{SNAPSHOT_RECIPES, ThisNode};
+use crate::state::this_node::ThisNode;
+use crate::state::{Cause, SNAPSHOT_RECIPES};
 
 /// The interval for retrying after a failure, and for noticing changes that trigger no notification.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -60,10 +61,10 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         tracing::debug!(node = %this.node(), "the map has changed");
     }
 
-    if this.is_excluded() {
+    if this.standing.is_excluded() {
         // Signal the node's exclusion only after publishing the map, from which the watchdog learns what is wrong with the
         // directory.
-        this.note_refused();
+        this.standing.note_refused();
         return;
     }
 
@@ -187,16 +188,16 @@ async fn remove(this: &ThisNode, group: &Group) {
 /// Stops this node from taking part in the cluster if it was removed, or if its data directory is not the one that the cluster
 /// has registered. Such a directory has forgotten the node's votes and acknowledged entries.
 fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
-    if this.is_excluded() {
+    if this.standing.is_excluded() {
         return;
     }
     let Some(known) = map.node(this.node()) else { return };
     this.own.adopt_start_if_alone(map);
-    let has_left_by_itself = known.state == NodeState::Gone && !this.leave_calls().is_empty();
+    let has_left_by_itself = known.state == NodeState::Gone && !this.standing.leave_calls.is_empty();
     if let Some(why) = not_as_known(this, known) {
-        this.note_rejected(why);
+        this.standing.exclude(Cause::Rejected, why);
     } else if let Some(why) = former_member(known).filter(|_| !has_left_by_itself) {
-        this.note_excluded(why);
+        this.standing.exclude(Cause::NoMember, why);
     }
 }
 

@@ -2,12 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use futures::FutureExt as _;
 use kontiki_client::NodeStatus;
-use kontiki_raft::{DiskHang, Group, Groups};
-use kontiki_types::partition::Replica;
-use kontiki_types::{Descriptor, NodeId};
-use tokio_util::task::TaskTracker;
+use kontiki_raft::{Group, Groups};
+use kontiki_types::NodeId;
 
 use super::Parts;
 use crate::state::metrics::{Form, HealthMetrics};
@@ -15,37 +12,6 @@ use crate::state::redundancy::Observed;
 use crate::state::round_trips::REQUEST_TIMEOUT;
 
 impl Parts {
-    /// Returns why the node as a whole has failed, if it has. Faults of individual replicas are in [`Self::now`].
-    pub(crate) fn fault(&self) -> Option<String> {
-        let log = self
-            .replicas
-            .log_fault()
-            .map(|fault| format!("the raft log is broken, this node neither votes nor acknowledges: {fault}"));
-        log.or_else(|| self.excluded.lock().clone()).or_else(|| self.vital_panic())
-    }
-
-    fn vital_panic(&self) -> Option<String> {
-        self.loops().stopped_vital().map(|name| format!("the background loop for {name} has panicked; restart the node"))
-    }
-
-    /// Like [`Self::fault`], but also reports a hanging disk. The placement driver gives such a node neither leaderships nor
-    /// replicas.
-    fn fault_or_hang(&self) -> Option<String> {
-        self.fault().or_else(|| self.replicas.disk_hang().map(|hang| hang.to_string()))
-    }
-
-    /// Why a scheduler should restart the node, if it should: its log is broken, its directory is gone, its disk has
-    /// not answered for a long time, or a loop that it needs to serve has panicked.
-    pub(crate) fn not_live(&self) -> Option<String> {
-        let stuck = || self.replicas.disk_hang().filter(DiskHang::is_stuck).map(|hang| hang.to_string());
-        self.replicas
-            .log_fault()
-            .map(|fault| fault.to_string())
-            .or_else(|| self.lost().now_or_never())
-            .or_else(stuck)
-            .or_else(|| self.vital_panic())
-    }
-
     /// Whether the engine's files are damaged, or a replica check has stopped one of the node's current replicas.
     #[cfg(feature = "etcd")]
     pub(crate) fn is_corrupt(&self) -> bool {
@@ -54,60 +20,6 @@ impl Parts {
             state.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|found| found.id == group.replica()))
         };
         self.fitness().own().is_damaged || self.replicas.all().iter().any(is_blamed)
-    }
-
-    /// The running calls of `Node::leave`. While there is one, it is no fault that the node has been decommissioned.
-    pub(crate) fn leave_calls(&self) -> &TaskTracker {
-        &self.leave_calls
-    }
-
-    /// Records what the node is still waiting for after its start, or `None` if nothing.
-    pub(crate) fn note_catching_up(&self, missing: Option<String>) {
-        *self.catching_up.lock() = missing;
-    }
-
-    /// Whether the node is ready: its replicas have caught up at least once since it started, it gives callers its map, and
-    /// neither the node nor any replica has a fault.
-    pub(crate) fn is_ready(&self) -> bool {
-        self.not_ready().is_none()
-    }
-
-    /// Describes why the node is not ready, or returns `None` if it is.
-    pub(crate) fn not_ready(&self) -> Option<String> {
-        if self.stopping().is_cancelled() {
-            return Some("the node is stopping".to_owned());
-        }
-
-        if let Some(why) = self.fault_or_hang().or_else(|| self.unannounced.lock().clone()) {
-            return Some(why);
-        }
-
-        let map = self.map_copy().current();
-        if map.partitions.is_empty() {
-            return Some(
-                "the map is not known yet: the cluster is being created, or its first member or a majority is not reached"
-                    .to_owned(),
-            );
-        }
-
-        if self.access().is_closed() && self.system.rules_age().is_none() {
-            return Some("the rules are not confirmed yet: the leader of the system partition is not reached".to_owned());
-        }
-
-        // Skip joining replicas, which are opened only when the partition's leader requests it.
-        let votes = |descriptor: &&Descriptor| descriptor.replica_on(self.node()).is_some_and(Replica::votes);
-        let fault = map.partitions.iter().filter(votes).find_map(|descriptor| {
-            let partition = descriptor.id;
-            let Some(group) = self.replicas.get(partition) else {
-                // Ignore a replica that is missing only because a split has not been applied here yet. That is ordinary
-                // replication lag.
-                let why = self.replicas.why_broken(partition).filter(|_| !self.replicas.is_overlapped(descriptor))?;
-                return Some(format!("the replica of {partition} is not open: {why}"));
-            };
-            group.fault().map(|fault| format!("the replica of {partition} has stopped: {fault}"))
-        });
-        let missing = fault.or_else(|| self.catching_up.lock().clone());
-        missing.or_else(|| self.check_verified(&map).and_then(|()| self.check_map_history()).err().map(|error| error.to_string()))
     }
 
     /// The current status of the node.
@@ -122,11 +34,11 @@ impl Parts {
             cluster_name: self.own.identity().cluster_name.clone(),
             version: self.version.to_owned(),
             uptime_ms: self.started.elapsed().as_millis() as u64,
-            ready: self.is_ready(),
+            ready: self.standing.is_ready(),
             partitions,
             log_bytes,
             data_bytes,
-            fault: self.fault_or_hang(),
+            fault: self.standing.fault_or_hang(),
             fsync_us: groups.map_or(0, |groups| groups.log_stats().fsync_us),
             round_trips_us: self.round_trips_us(),
             known_level: self.level().known(),

@@ -40,7 +40,7 @@ impl Reverted {
         for node in others.iter().copied() {
             let is_unseen = !self.compared.contains(&node.id) && this.map_copy().remembered(node.id).is_some();
             // This node refuses the messages of older copies, so it cannot become ready under their leadership.
-            if is_unseen || self.older.contains_key(&node.id) || !this.is_ready() {
+            if is_unseen || self.older.contains_key(&node.id) || !this.standing.is_ready() {
                 asked.push(
                     async move { Some((node, this.network.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?)) },
                 );
@@ -50,7 +50,7 @@ impl Reverted {
             self.compare(this, node, &status);
         }
         self.report(this);
-        if self.older.is_empty() && !others.is_empty() && this.level().allows(Level::MEMBERSHIP) && !this.is_excluded() {
+        if self.older.is_empty() && !others.is_empty() && this.level().allows(Level::MEMBERSHIP) && !this.standing.is_excluded() {
             self.keep(this, &others).await;
         }
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use kontiki_types::{CallError, PartitionId, PartitionMap};
 use tokio::time::timeout;
 
-use super::Parts;
+use super::{Cause, Standing};
 
 /// The end of every message about a copy of a data directory.
 pub(crate) const SNAPSHOT_RECIPES: &str = "to go back to volume snapshots, follow docs/operate/backup.md#restore-volume-snapshots; \
@@ -26,31 +26,11 @@ pub(crate) const SNAPSHOT_RECIPES: &str = "to go back to volume snapshots, follo
 /// How long a request for the map waits for the first probe. It is shorter than the timeouts of the other nodes' requests.
 const PROBE_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// What this node has found out about its identity since it started.
-#[derive(Default)]
-pub(crate) struct Verification {
-    is_rejected: bool,
-    /// The address that was probed last, and whether it led to this process.
-    probe: Option<(String, bool)>,
-}
-
-impl Parts {
-    /// Records the result of asking who runs at `addr`.
-    pub(crate) fn note_probe(&self, addr: String, leads_here: bool) {
-        self.verification.send_modify(|known| known.probe = Some((addr, leads_here)));
-    }
-
-    /// Like [`Self::note_excluded`], for a data directory that is not the one that its cluster uses. A former member, in
-    /// contrast, goes on leading its callers to the other members.
-    pub(crate) fn note_rejected(&self, why: String) {
-        self.note_excluded(why);
-        self.verification.send_modify(|known| known.is_rejected = true);
-    }
-
+impl Standing {
     /// Waits until this node is rejected.
     pub(crate) async fn rejected(&self) {
         // The wait cannot fail, because `self` holds the sender.
-        let _ = self.verification.subscribe().wait_for(|known| known.is_rejected).await.map(drop);
+        let _ = self.verification.subscribe().wait_for(|()| self.has(Cause::Rejected)).await.map(drop);
     }
 
     /// Returns whether this process is known to be the node that `map` lists.
@@ -64,8 +44,9 @@ impl Parts {
         }
 
         // A recent copy can register its start too, so a registration counts only once a probe has not found the original.
-        let is_registered = map.node(self.node()).is_some_and(|listed| listed.incarnation.nonce == self.own.incarnation().nonce);
-        match &self.verification.borrow().probe {
+        let is_registered =
+            map.node(self.own.node()).is_some_and(|listed| listed.incarnation.nonce == self.own.incarnation().nonce);
+        match &self.state.read().probe {
             Some((probed, leads_here)) if probed == addr => *leads_here || is_registered || self.own.is_sole_node(map),
             _ => false,
         }
@@ -73,20 +54,19 @@ impl Parts {
 
     /// Fails unless this node may lead callers to the addresses in `map`.
     pub(crate) fn check_verified(&self, map: &PartitionMap) -> Result<(), CallError> {
-        let is_rejected = self.verification.borrow().is_rejected;
+        let is_rejected = self.has(Cause::Rejected);
         if !is_rejected && self.is_verified(map) {
             return Ok(());
         }
 
-        let excluded = self.excluded.lock().clone();
-        let why = excluded.unwrap_or_else(|| {
+        let why = self.exclusion().unwrap_or_else(|| {
             format!(
                 "its cluster knows it at {}, and has not confirmed this process yet; if the node has moved, start a majority of the \
                  members; {SNAPSHOT_RECIPES}",
                 self.own.listed_addr(map).unwrap_or("no address")
             )
         });
-        Err(CallError::unavailable(format!("{} serves no clients: {why}", self.node())))
+        Err(CallError::unavailable(format!("{} serves no clients: {why}", self.own.node())))
     }
 
     /// Fails if this node's map may be of another history than the majority's. The other nodes would merge it into theirs, and
@@ -101,15 +81,15 @@ impl Parts {
         };
         Err(CallError::unavailable(format!(
             "{} gives out no map: its replica of the system partition {why}; see docs/operate/repair.md#a-replica-has-diverged",
-            self.node()
+            self.own.node()
         )))
     }
 
     /// Returns the map for callers, with at least the cluster level that this node has reached. After a power cut, the system
     /// partition's state can show a lower level, and clients would then refuse calls that the cluster supports.
     pub(crate) fn advertised_map(&self) -> Arc<PartitionMap> {
-        let mut map = self.map_copy().current();
-        let reached = self.level().now();
+        let mut map = self.map.current();
+        let reached = self.own.level.now();
         if map.level < reached {
             Arc::make_mut(&mut map).level = reached;
         }
@@ -125,9 +105,9 @@ impl Parts {
 
     async fn map_once_verified(&self, wait: Duration) -> Result<Arc<PartitionMap>, CallError> {
         // A caller that does not wait may have no runtime, which a timer needs.
-        if !wait.is_zero() && !self.is_verified(&self.map_copy().current()) {
+        if !wait.is_zero() && !self.is_verified(&self.map.current()) {
             let mut verification = self.verification.subscribe();
-            let probed = verification.wait_for(|known| known.is_rejected || known.probe.is_some());
+            let probed = verification.wait_for(|()| self.has(Cause::Rejected) || self.state.read().probe.is_some());
             // After a timeout, the check below fails.
             let _ = timeout(wait, probed).await.map(drop);
         }
@@ -137,7 +117,7 @@ impl Parts {
 
         // A sole node needs no confirmation, so its map may still have the address of the directory that it was copied from.
         let addr = &self.own.start.addr;
-        let stale = map.nodes.iter().position(|node| node.id == self.node() && node.addr != *addr);
+        let stale = map.nodes.iter().position(|node| node.id == self.own.node() && node.addr != *addr);
         if let Some(at) = stale.filter(|_| self.own.is_sole_node(&map)) {
             Arc::make_mut(&mut map).nodes[at].addr.clone_from(addr);
         }
@@ -148,7 +128,7 @@ impl Parts {
     /// history is good enough, because a client takes it only as a hint.
     pub(crate) async fn embedded_map(&self, time: Duration) -> Result<Arc<PartitionMap>, CallError> {
         let map = self.advertised_map();
-        let is_rejected = self.verification.borrow().is_rejected;
+        let is_rejected = self.has(Cause::Rejected);
         if self.own.is_sole_node(&map) && !is_rejected { Ok(map) } else { self.map_once_verified(time.min(PROBE_WAIT_MAX)).await }
     }
 }
