@@ -30,8 +30,10 @@ impl Local {
         if this.level().allows(Level::ACCESS)
             && this.authorizer.as_if_closed(origin, Need::Node).is_err()
             && let Ok(user) = this.authorizer.as_if_closed(origin, Need::Known)
+            && let Err(full) = this.audit.try_send((user, change))
         {
-            this.audit_later(user, change);
+            let (user, change) = full.into_inner();
+            tracing::warn!(target: "kontiki::audit", user, "{change} (no audit row is written: the queue is full)");
         }
     }
 

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kontiki_client::Client;
 use kontiki_etcd::{Caller, Host, Meter, Tuning};
+use kontiki_raft::Group;
 use kontiki_tls::{Leaf, is_same_secret, login};
 use kontiki_types::access::{self, Need, Policy, Proof, Rules};
 use kontiki_types::namespace::Quotas;
@@ -92,8 +93,13 @@ impl Host for EtcdHost {
         self.0.replicas.disk_hang().is_some()
     }
 
+    /// Whether the engine's files are damaged, or a replica check has stopped one of the node's current replicas.
     fn is_corrupt(&self) -> bool {
-        self.0.is_corrupt()
+        let is_blamed = |group: &Group| {
+            let state = group.reader().check_state();
+            state.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|found| found.id == group.replica()))
+        };
+        self.0.fitness().own().is_damaged || self.0.replicas.all().iter().any(is_blamed)
     }
 
     fn metrics(&self, namespace: &str) -> String {

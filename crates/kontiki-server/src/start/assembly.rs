@@ -169,7 +169,6 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         aborting: ports.aborting.clone(),
         started: Instant::now(),
         loops,
-        view: Default::default(),
         leaders: Default::default(),
         round_trips: Default::default(),
         transactions: Default::default(),

@@ -25,6 +25,7 @@ pub(crate) mod refusals;
 pub(crate) mod repartitioning;
 mod replicas;
 pub(crate) mod round_trips;
+pub(crate) mod sizes;
 pub(crate) mod slow_calls;
 mod standing;
 pub(crate) mod system_partition;

@@ -2,16 +2,12 @@
 //! calls read it.
 
 mod problems;
-mod sizes;
 mod status;
 
 use std::sync::Arc;
 
-use kontiki_placement::View;
-use kontiki_raft::{Group, Loops};
-use kontiki_types::partitioning::{Figures, PartitionSettings};
+use kontiki_raft::Loops;
 use kontiki_types::{ClusterLevel, NodeId};
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -79,8 +75,6 @@ pub(crate) struct Parts {
     pub aborting: CancellationToken,
     pub started: Instant,
     pub loops: Loops,
-    /// The cluster state that the placement driver last observed, while the driver runs on this node.
-    pub view: Mutex<Option<View>>,
     pub leaders: Leaders,
     pub round_trips: RoundTrips,
     pub transactions: Transactions,
@@ -129,24 +123,9 @@ impl Parts {
         &self.repartitioning
     }
 
-    /// The split and merge settings, as last received from the placement driver.
-    pub(crate) fn partition_settings(&self) -> PartitionSettings {
-        *self.repartitioning.received_settings.lock()
-    }
-
     /// The load meters of the partitions that this node leads.
     pub(crate) fn meters(&self) -> &Meters {
         &self.meters
-    }
-
-    /// Returns a partition's size and load, if this node leads it and has measured them at its current range epoch.
-    pub(crate) fn figures(&self, group: &Group) -> Option<Figures> {
-        self.meters.figures(group.partition(), group.descriptor().epoch.bounds).filter(|_| group.is_leader())
-    }
-
-    /// The lock that is held during a replica check that a caller has requested.
-    pub(crate) fn requested_check(&self) -> &tokio::sync::Mutex<()> {
-        &self.requested_check
     }
 
     /// The node's slow calls.
@@ -164,16 +143,6 @@ impl Parts {
         &self.level
     }
 
-    /// Stores the cluster state that the placement driver has observed.
-    pub(crate) fn note_view(&self, view: Option<View>) {
-        *self.view.lock() = view;
-    }
-
-    /// Returns the cluster state that the placement driver last observed, or `None` if the driver does not run on this node.
-    pub(crate) fn view(&self) -> Option<View> {
-        self.view.lock().clone()
-    }
-
     /// The node's copy of the map.
     pub(crate) fn map_copy(&self) -> &Arc<MapCopy> {
         &self.map
@@ -182,14 +151,6 @@ impl Parts {
     /// The node's TLS layer and its copy of the access rules.
     pub(crate) fn access(&self) -> &Arc<Access> {
         &self.access
-    }
-
-    /// Queues an audit row for a change outside the system partition.
-    pub(crate) fn audit_later(&self, user: String, change: String) {
-        if let Err(full) = self.audit.try_send((user, change)) {
-            let (user, change) = full.into_inner();
-            tracing::warn!(target: "kontiki::audit", user, "{change} (no audit row is written: the queue is full)");
-        }
     }
 
     /// The namespaces' quotas, and their usage of this node.

@@ -316,7 +316,7 @@ async fn change_replicas(
 
 /// Returns the placement driver's latest view of the cluster, with its node entries replaced by those of `known`.
 fn view(this: &ThisNode, known: PartitionMap) -> Result<View, CallError> {
-    let seen = this.view().ok_or_else(|| CallError::unavailable("this node has only just become leader; ask again"))?;
+    let seen = this.leaders.view().ok_or_else(|| CallError::unavailable("this node has only just become leader; ask again"))?;
     Ok(View { map: PartitionMap { nodes: known.nodes, ..seen.map.clone() }, ..seen })
 }
 

@@ -13,6 +13,7 @@ use kontiki_types::{KeyRange, NamespaceId, PartitionId};
 use tokio::time::{Instant, sleep};
 
 use crate::state::allowance::Allowance;
+use crate::state::sizes;
 use crate::state::this_node::ThisNode;
 use crate::state::usage::Estimate;
 
@@ -72,7 +73,7 @@ impl Piece {
         let at = Instant::now();
         let clock = self.group.reader().clock();
         let last = self.last(this).map(|last| last.size);
-        match this.measure(&self.group, &self.range, precision, last.as_ref(), allowance).await {
+        match sizes::measure(this, &self.group, &self.range, precision, last.as_ref(), allowance).await {
             Ok((size, effort_ns)) => {
                 self.record(this, Estimate { size, at, clock });
                 effort_ns

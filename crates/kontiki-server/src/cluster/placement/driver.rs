@@ -145,7 +145,7 @@ pub(crate) async fn run(
                 }
             }
             None => {
-                driver.this.note_view(None);
+                driver.this.leaders.note_view(None);
                 driver.this.note_problems(probation::FINDER, None);
                 driver.this.leader_placement().policy.lock().clone_from(&policy);
                 driver.lull = None;
@@ -194,7 +194,7 @@ impl Driver {
         let Ok(held) = self.this.system.read(system).await else { return POLL_EVERY };
         let mut view = self.view(&held, &statuses);
         self.add_partitioning(&mut view, &held, &reports);
-        self.this.note_view(Some(view.clone()));
+        self.this.leaders.note_view(Some(view.clone()));
         self.lift_seals(system, &view, &reports).await;
         if !moves || !all_known || !map_is_true {
             return POLL_SOON;

@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::base::env::DataDirs;
 use crate::state::meters::{Meter, SizeFigures};
+use crate::state::sizes;
 use crate::state::this_node::ThisNode;
 
 /// The bytes that non-urgent size estimates may read per tick, as counted in `Size::effort_bytes`.
@@ -124,7 +125,7 @@ impl Load {
         let requests_ns = price_ns.wrapping_sub(self.price_ns);
         let apply_ns = self.meter.apply_ns();
 
-        let told = this.partition_settings();
+        let told = *this.repartitioning.received_settings.lock();
         let millicores = this.meters().capacity.lock().millicores;
         self.apply.tick(elapsed, apply_ns.wrapping_sub(self.apply_ns), Vec::new(), &told);
 
@@ -215,7 +216,7 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
         sleep(periods.tick / 2).await;
         debt_bytes = debt_bytes.saturating_sub(EFFORT_BYTES_PER_TICK / 2);
         let meters = this.meters().all();
-        let limit_bytes = least_split_bytes(&this.partition_settings());
+        let limit_bytes = least_split_bytes(&this.repartitioning.received_settings.lock());
         estimates.retain(|partition, last| meters.get(partition).is_some_and(|meter| Arc::ptr_eq(meter, &last.meter)));
         let mut due = Vec::new();
         for (partition, meter) in meters.iter() {
@@ -288,7 +289,7 @@ async fn estimate(
 
     let last_size = last.map(|last| &last.size);
     let allowance = Some(&this.meters().allowance);
-    let (mut size, effort_bytes) = this.measure(group, &descriptor.range, precision, last_size, allowance).await?;
+    let (mut size, effort_bytes) = sizes::measure(this, group, &descriptor.range, precision, last_size, allowance).await?;
     if let Some(last_size) = last_size {
         size = size.after(last_size);
     }

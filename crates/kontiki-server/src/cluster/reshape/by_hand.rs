@@ -198,7 +198,7 @@ impl Repartitioner<'_> {
     /// Chooses the node that should lead the new partition of a split. New partitions that the placement driver has not seen yet
     /// count as led by their first voters.
     async fn first_leader(&self, parent: &Descriptor, reports: &[ReplicaReport]) -> Result<NodeId, CallError> {
-        let mut view = self.this.view().unwrap_or_default();
+        let mut view = self.this.leaders.view().unwrap_or_default();
         view.map = PartitionMap::clone(&*self.this.system.read(self.system).await?.map);
         let ready = reports.iter().filter(|report| report.descriptor.id == parent.id).map(|report| report.node);
         view.caught_up.insert(parent.id, ready.clone().collect());

@@ -25,7 +25,8 @@ pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
         let mut report = ReplicaReport::new(this.node(), Descriptor::clone(&group.descriptor()));
         report.has_state = group.reader().has_state();
         report.seal = group.reader().seal();
-        report.figures = this.figures(group).map(|figures| with_usable_split_keys(figures, &report.descriptor.range));
+        let figures = this.meters.figures(group.partition(), group.descriptor().epoch.bounds).filter(|_| group.is_leader());
+        report.figures = figures.map(|figures| with_usable_split_keys(figures, &report.descriptor.range));
         report.capacity = Some(capacity);
         report.is_requested_leader = this.leader_placement().is_requested(group);
         let checks = group.reader().check_state();

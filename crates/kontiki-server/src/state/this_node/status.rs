@@ -12,16 +12,6 @@ use crate::state::redundancy::Observed;
 use crate::state::round_trips::REQUEST_TIMEOUT;
 
 impl Parts {
-    /// Whether the engine's files are damaged, or a replica check has stopped one of the node's current replicas.
-    #[cfg(feature = "etcd")]
-    pub(crate) fn is_corrupt(&self) -> bool {
-        let is_blamed = |group: &Group| {
-            let state = group.reader().check_state();
-            state.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|found| found.id == group.replica()))
-        };
-        self.fitness().own().is_damaged || self.replicas.all().iter().any(is_blamed)
-    }
-
     /// The current status of the node.
     pub(crate) fn now(&self) -> NodeStatus {
         let partitions = self.replicas.statuses();
