@@ -60,6 +60,7 @@ use crate::cluster::namespaces::{pinning, usage};
 use crate::state::admission::SMALL_ROWS_MAX;
 use crate::state::origin::Origin;
 use crate::state::paused::InlineShare;
+use crate::state::status;
 use crate::state::tenants::Demand;
 use crate::state::this_node::ThisNode;
 use crate::txn::resolver;
@@ -501,7 +502,7 @@ impl Endpoint for Local {
     }
 
     fn status(&self, _: Duration) -> Answer<NodeStatus> {
-        std::future::ready(self.authorize("Cluster/Status", Need::Observe).map(|()| self.this.now())).boxed()
+        std::future::ready(self.authorize("Cluster/Status", Need::Observe).map(|()| status::now(&self.this))).boxed()
     }
 
     fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
@@ -567,7 +568,7 @@ impl Endpoint for Local {
             }
             NodeRequest::Problems => {
                 let allowed = self.authorize("Diagnostics/Problems", Need::Observe);
-                std::future::ready(allowed.map(|()| NodeResponse::Problems(self.this.own_problems()))).boxed()
+                std::future::ready(allowed.map(|()| NodeResponse::Problems(status::own_problems(&self.this)))).boxed()
             }
             NodeRequest::Health => std::future::ready(Ok(NodeResponse::Health(self.this.standing.is_ready()))).boxed(),
             NodeRequest::Readmit(_) | NodeRequest::Readmissions | NodeRequest::Replication | NodeRequest::SetReplicas { .. } => {

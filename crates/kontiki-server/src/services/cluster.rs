@@ -13,6 +13,7 @@ use super::implement::implement;
 use super::{administering, client_failed, counted, failed, origin, time_for};
 use crate::local::Local;
 use crate::state::metrics::Metrics;
+use crate::state::status;
 
 /// `kontiki.v1.Cluster`.
 pub(crate) struct ClusterService {
@@ -114,7 +115,7 @@ implement!(
     #[async_trait]
     impl Cluster for ClusterService {
         async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
-            let result = Ok(Response::new(v1::StatusResponse { status: Some((&self.local.this().now()).into()) }));
+            let result = Ok(Response::new(v1::StatusResponse { status: Some((&status::now(self.local.this())).into()) }));
             self.metrics.grpc("Cluster/Status", &result);
             result
         }

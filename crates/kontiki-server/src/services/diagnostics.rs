@@ -18,6 +18,7 @@ use tracing::{Instrument as _, Span};
 use super::implement::implement;
 use super::{counted, failed, origin, time_for};
 use crate::local::Local;
+use crate::state::status;
 
 /// `kontiki.v1.Diagnostics`.
 pub(crate) struct DiagnosticsService(pub(crate) Local);
@@ -50,7 +51,7 @@ implement!(
         }
 
         async fn problems(&self, _: Request<v1::ProblemsRequest>) -> Result<Response<v1::ProblemsResponse>, Status> {
-            counted(&self.0, "Diagnostics/Problems", Ok(self.0.this().own_problems().into()))
+            counted(&self.0, "Diagnostics/Problems", Ok(status::own_problems(self.0.this()).into()))
         }
 
         async fn check_span(&self, request: Request<v1::CheckSpanRequest>) -> Result<Response<v1::CheckSpanResponse>, Status> {

@@ -26,6 +26,7 @@ use crate::base::options::NodeOptions;
 use crate::state::buffers::{Account, Hold, Pool};
 use crate::state::metrics::Form;
 use crate::state::origin::{ETCD_ANONYMOUS, Link, Origin};
+use crate::state::status;
 use crate::state::this_node::ThisNode;
 
 /// The memory that a list request reserves before it reads. Its actual size is not known until then.
@@ -408,7 +409,7 @@ impl Caller for EtcdCaller {
         if !(self.port.is_http_open || self.address.is_monitoring_only || self.is_anonymous()) {
             self.judge("/metrics", Need::Observe)?;
         }
-        Ok(self.this.metrics_text(Form::Text))
+        Ok(status::metrics_text(&self.this, Form::Text))
     }
 }
 

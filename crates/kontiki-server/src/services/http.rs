@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::base::security::SecurityOptions;
 use crate::state::metrics::Form;
 use crate::state::origin::Origin;
+use crate::state::status;
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
 
@@ -135,7 +136,7 @@ async fn metrics_text(State(probes): State<Probes>, ConnectInfo(origin): Connect
     }
     let accepted: Vec<&str> = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect();
     let form = Form::accepted(&accepted.join(","));
-    let text = this.metrics_text(form);
+    let text = status::metrics_text(this, form);
     ([(CONTENT_TYPE, form.content_type()), (VARY, "accept")], text).into_response()
 }
 

@@ -34,7 +34,7 @@ use crate::state::feeds::Feeds;
 use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
 use crate::state::this_node::{Parts, ThisNode};
-use crate::state::{Authorizer, Disk, MapCopy, Network, OwnIdentity, Replicas, Standing, Start, SystemPartition};
+use crate::state::{Authorizer, Disk, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing, Start, SystemPartition};
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::{GRPC_SHARE, Incoming};
@@ -176,7 +176,8 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         meters: Default::default(),
         usage: Default::default(),
         fitness: Default::default(),
-        problems: Default::default(),
+        problems: Arc::new(Problems::new(member.identity.node)),
+        links: Default::default(),
         requested_check: Default::default(),
     };
 
@@ -277,7 +278,7 @@ impl Assembled {
             let acceptor = acceptor(this.access().guard.clone(), this, options);
             let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
             let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting().clone());
-            this.monitor_port(incoming.limit.clone());
+            this.problems.monitor_port(incoming.limit.clone());
             self.run([
                 this.loops()
                     .spawn("reporting health over gRPC", grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)),

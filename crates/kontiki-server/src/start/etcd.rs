@@ -86,7 +86,7 @@ async fn watch_port(this: ThisNode, front: Front, own_guard: Option<Arc<dyn Guar
             Problem::new(code::PORT_UNAVAILABLE, Severity::Critical, summary, why)
         });
         let expiring = own_guard.as_deref().and_then(|guard| expiry(&this, guard));
-        this.note_problems("etcd port", refused.into_iter().chain(expiring).map(|problem| problem.on(node)));
+        this.problems.note("etcd port", refused.into_iter().chain(expiring).map(|problem| problem.on(node)));
 
         let warning = own_guard.as_ref().and_then(|guard| guard.own().warning);
         if let Some(new) = warning.as_ref().filter(|_| warning != logged) {
@@ -184,7 +184,7 @@ pub(super) fn start(
         let is_tls_only = served.scheme == Scheme::Https;
         let acceptor = acceptor(guard.clone(), this, options).map(|acceptor| Acceptor { is_tls_only, ..acceptor });
         let connections = Incoming::new(listener, acceptor, share, this.aborting().clone());
-        this.monitor_port(connections.limit.clone());
+        this.problems.monitor_port(connections.limit.clone());
         incoming.push(connections.into_stream().map_ok(move |connection| (connection, served)).boxed());
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kontiki_client::{Client, Endpoint};
 use kontiki_placement::LeaderPolicy;
 use kontiki_types::NodeId;
@@ -61,6 +62,11 @@ pub(super) struct Loops<'a> {
 }
 
 impl Loops<'_> {
+    /// Starts a loop that may be dropped at any point once the node begins to stop.
+    fn until_stopped(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        self.this.loops.spawn(name, self.this.stopping.clone().run_until_cancelled_owned(work.boxed()).map(drop))
+    }
+
     /// Starts the loops that look after this node and follow its peers. `exposed` is the node's address, if other machines can
     /// reach it.
     pub(super) fn of_the_node(
@@ -147,7 +153,10 @@ impl Loops<'_> {
                 restored::invite(this.clone(), options.members.clone(), options.node_id),
             ),
             loops.spawn("detecting second clusters", rivals::watch(this.clone(), address_discovery::configured_addrs(options))),
-            loops.spawn("listing problems for the metrics", this.clone().survey_for_scrapes()),
+            self.until_stopped(
+                "listing problems for the metrics",
+                this.problems.clone().survey_for_scrapes(this.network.clone()),
+            ),
             loops.spawn("replacing unfit replicas", unfit::run(this.clone())),
             loops.spawn("detecting stalled writes", progress::run(this.clone())),
             loops.spawn("resolving abandoned transactions", resolver::run(this.clone())),

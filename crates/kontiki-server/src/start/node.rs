@@ -30,6 +30,7 @@ use crate::start::ending;
 use crate::start::site::BuilderOptions;
 use crate::state::Cause;
 use crate::state::metrics::Form;
+use crate::state::status;
 
 /// How often readiness is checked for callers of [`Node::ready`].
 const READY_EVERY: Duration = Duration::from_millis(10);
@@ -225,7 +226,7 @@ impl Node {
 
     /// The current status of the node.
     pub fn status(&self) -> NodeStatus {
-        self.parts.this.now()
+        status::now(&self.parts.this)
     }
 
     /// Returns what is wrong with the cluster as this node sees it, the most urgent first. `kontiki doctor` prints the same list.
@@ -236,13 +237,13 @@ impl Node {
     /// Lists a problem of this node's settings that only the `kontiki` program can see.
     #[doc(hidden)]
     pub fn note_problem(&self, problem: Problem) {
-        self.parts.this.note_problems("program", [problem.on(self.id())]);
+        self.parts.this.problems.note("program", [problem.on(self.id())]);
     }
 
     /// Returns the node's metrics in the Prometheus text format 0.0.4, as `/metrics` serves them. Use it to serve them from
     /// your own HTTP endpoint. It needs no port and checks no permission.
     pub fn metrics(&self) -> String {
-        self.parts.this.metrics_text(Form::Text)
+        status::metrics_text(&self.parts.this, Form::Text)
     }
 
     /// Returns a function that sets the metrics of scheduled backups: their interval, and the time of the newest one. It exists

@@ -104,6 +104,11 @@ impl Access {
         self.guard.is_none() && self.is_open()
     }
 
+    /// The time from which this node's certificate should be replaced.
+    pub(super) fn certificate_due_ms(&self) -> Option<u64> {
+        self.guard.as_ref()?.due_ms()
+    }
+
     /// Returns the credential that the node presents.
     pub(crate) fn own(&self) -> Own {
         self.guard.as_ref().map(|guard| guard.own()).unwrap_or_default()

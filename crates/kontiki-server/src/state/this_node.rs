@@ -1,13 +1,11 @@
 //! The state of this node: its identity, its replicas, its faults, and its copy of the map. Background loops update it, and
 //! calls read it.
 
-mod problems;
-mod status;
-
 use std::sync::Arc;
 
 use kontiki_raft::Loops;
 use kontiki_types::{ClusterLevel, NodeId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -17,6 +15,7 @@ use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
 use crate::state::fitness::Fitness;
 use crate::state::leaders::Leaders;
+use crate::state::links::PeerLinks;
 use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
 use crate::state::repartitioning::Repartitioning;
@@ -25,7 +24,7 @@ use crate::state::slow_calls::SlowCalls;
 use crate::state::tenants::Tenants;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
-use crate::state::{Access, Authorizer, Disk, MapCopy, Network, OwnIdentity, Replicas, Standing, SystemPartition};
+use crate::state::{Access, Authorizer, Disk, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing, SystemPartition};
 
 /// The state of this node. Cheap to clone.
 pub(crate) type ThisNode = Arc<Parts>;
@@ -82,7 +81,8 @@ pub(crate) struct Parts {
     pub meters: Meters,
     pub usage: UsageBook,
     pub fitness: Fitness,
-    pub problems: problems::Noted,
+    pub problems: Arc<Problems>,
+    pub links: Mutex<PeerLinks>,
     /// Held during a replica check that a caller has requested.
     pub requested_check: tokio::sync::Mutex<()>,
 }
@@ -162,6 +162,16 @@ impl Parts {
     /// The namespaces' sizes, and their usage on other nodes.
     pub(crate) fn usage(&self) -> &UsageBook {
         &self.usage
+    }
+
+    /// Which nodes should lead nothing.
+    pub(crate) fn fitness(&self) -> &Fitness {
+        &self.fitness
+    }
+
+    /// The state of the links to the other members.
+    pub(crate) fn links(&self) -> MutexGuard<'_, PeerLinks> {
+        self.links.lock()
     }
 
     /// Admission control.

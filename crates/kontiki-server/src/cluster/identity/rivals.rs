@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use crate::cluster::identity::belonging::{Answer, Content, Decision, Holding, Stage, ask_all, decide};
 use crate::directory::readmitted::Readmitted;
 use crate::state::Cause;
+use crate::state::status;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a request to a member.
@@ -43,7 +44,7 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
             sleep(ASK_EVERY).await;
             reverted.look(&this).await;
         }
-        this.note_problems("reverted", None);
+        this.problems.note("reverted", None);
     };
     this.stopping().run_until_cancelled(futures::future::join(watching, watching_copies)).await;
 }
@@ -55,8 +56,8 @@ async fn look(this: &ThisNode, configured: &[String]) {
     let proven: Vec<_> = members().filter(|node| pinged.get(&node.id) == Some(&true)).map(|node| node.addr.clone()).collect();
     let doubtful: BTreeSet<_> =
         members().map(|node| &node.addr).chain(configured).filter(|addr| !proven.contains(addr)).cloned().collect();
-    let own = (!doubtful.is_empty()).then(|| Answer::new(&this.own.info().addr, &this.now(), &map));
-    let Some(own) = own.filter(|own| own.stage >= Stage::HadMap) else { return this.note_problems("rivals", None) };
+    let own = (!doubtful.is_empty()).then(|| Answer::new(&this.own.info().addr, &status::now(this), &map));
+    let Some(own) = own.filter(|own| own.stage >= Stage::HadMap) else { return this.problems.note("rivals", None) };
 
     let mut others = ask_all(&this.network.dial, &Vec::from_iter(doubtful), REQUEST_TIMEOUT).await;
     if others.iter().any(|other| other.cluster != own.cluster) {
@@ -64,7 +65,7 @@ async fn look(this: &ThisNode, configured: &[String]) {
     }
 
     match decide(Holding::Data(&own), &others) {
-        Decision::Serve { rivals, strangers } => this.note_problems("rivals", problems(&own, &rivals, &strangers)),
+        Decision::Serve { rivals, strangers } => this.problems.note("rivals", problems(&own, &rivals, &strangers)),
         Decision::Yield(rival) => {
             // The other members decide only while all respond, so stay until they have asked too.
             sleep(3 * ASK_SOON).await;

@@ -23,6 +23,7 @@ use crate::cluster::system::survey::{is_empty, led, newest_descriptors, stopped,
 use crate::cluster::system::system_write::{leading, node_is, put_node, write};
 use crate::cluster::system::{audit, system_write};
 use crate::directory::cluster_ids::began_alone;
+use crate::state::status;
 use crate::state::this_node::ThisNode;
 
 /// The timeout of a liveness probe. It is shorter than a caller's timeout for one attempt.
@@ -269,7 +270,7 @@ fn in_its_place(old: &NodeInfo, but: &dyn std::fmt::Display) -> String {
 /// Returns a node's status, if it responds at the address and with the store id that the map lists for it.
 pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatus> {
     if node.id == this.node() {
-        return Some(this.now());
+        return Some(status::now(this));
     }
     probe(this, node).await
 }

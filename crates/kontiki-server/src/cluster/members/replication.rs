@@ -16,6 +16,7 @@ use kontiki_types::{Bytes, CallError, Level, NamespaceId, NodeState, Op, Partiti
 
 use crate::cluster::system::{audit, system_write};
 use crate::state::origin::Origin;
+use crate::state::status;
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
 
@@ -53,7 +54,7 @@ pub(crate) async fn way_to_three_replicas(this: &ThisNode) -> String {
     let policy = this.access().policy();
     let namespaces: BTreeSet<_> =
         others.iter().flat_map(|one| policy.namespaces().within(&one.range)).map(|one| one.id).collect();
-    match this.commands_to_set_replicas(REPAIRABLE, !inheriting.is_empty(), namespaces) {
+    match status::commands_to_set_replicas(this, REPAIRABLE, !inheriting.is_empty(), namespaces) {
         Some(commands) => format!("run {commands}, with at least three nodes"),
         None => "that needs at least three nodes".to_owned(),
     }

@@ -16,7 +16,7 @@ const BLOCKED_S_MIN: u64 = 5;
 pub(super) async fn run(this: &ThisNode, tick: Duration) {
     loop {
         sleep(tick).await;
-        this.note_problems("quotas", problems(this));
+        this.problems.note("quotas", problems(this));
     }
 }
 

@@ -206,7 +206,7 @@ pub(crate) async fn hear_unless_forked(this: &ThisNode, told: &PartitionMap) -> 
     let found: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     // With a map, `rivals` reports these processes.
     let reported = found.iter().filter(|_| copy.current().partitions.is_empty());
-    this.note_problems("forked map", reported.map(|(node, _)| older_copy(*node)));
+    this.problems.note("forked map", reported.map(|(node, _)| older_copy(*node)));
     let is_forked = copy.lists_older_copy(told, found);
     if !is_forked {
         copy.hear(told);

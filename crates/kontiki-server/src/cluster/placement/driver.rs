@@ -146,7 +146,7 @@ pub(crate) async fn run(
             }
             None => {
                 driver.this.leaders.note_view(None);
-                driver.this.note_problems(probation::FINDER, None);
+                driver.this.problems.note(probation::FINDER, None);
                 driver.this.leader_placement().policy.lock().clone_from(&policy);
                 driver.lull = None;
                 driver.classifier = Default::default();
@@ -207,7 +207,7 @@ impl Driver {
 
         let steps = self.plan(&view).await;
         let waiting = probation::problem(&view, probation_period(self.dead_after));
-        self.this.note_problems(probation::FINDER, waiting);
+        self.this.problems.note(probation::FINDER, waiting);
         if steps.is_empty() && is_calm(&view, &reports) {
             self.lull = lull;
         }

@@ -75,7 +75,7 @@ fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
         let summary = format!("the disk of {node} is {what}: {left} of {all} MiB are left, and the reserve is {reserve} MiB");
         Problem::new(code, severity, summary, REMEDY).on(node)
     });
-    this.note_problems("disk space", problem);
+    this.problems.note("disk space", problem);
     if is_full { u64::MAX } else { left - reserve }
 }
 

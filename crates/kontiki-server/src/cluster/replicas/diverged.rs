@@ -45,7 +45,7 @@ pub(super) fn note(this: &ThisNode) {
     });
     let removed: Vec<_> = removed.take(NAMED_MAX).collect();
 
-    this.note_problems("diverged", stopped.into_iter().chain(undecided).chain(removed));
+    this.problems.note("diverged", stopped.into_iter().chain(undecided).chain(removed));
 }
 
 /// Names the partitions of the replicas, if there are any.

@@ -14,5 +14,5 @@ pub(super) fn note(this: &ThisNode) {
         let summary = format!("{node} has more table files than the {open_max} that it may keep open, which slows reads down");
         Problem::new(code::BAD_SETTING, Severity::Note, summary, REMEDY).on(node)
     });
-    this.note_problems("open tables", problem);
+    this.problems.note("open tables", problem);
 }

@@ -101,7 +101,7 @@ fn note_stalls(this: &ThisNode, replicas: &[Group], waits: &mut BTreeMap<Partiti
     let problems = stalled.into_iter().map(|((code, severity, what, remedy), ids)| {
         Problem::new(code, severity, format!("in {}, {node} {what}", named(&ids)), remedy).on(node)
     });
-    this.note_problems("progress", problems);
+    this.problems.note("progress", problems);
 }
 
 /// Records the new unplanned elections, and logs one line for each lost leader. `terms` holds those already recorded.
@@ -112,7 +112,7 @@ fn note_elections(this: &ThisNode, replicas: &[Group], terms: &mut BTreeMap<Part
         let Some((term, former)) = group.unplanned_election() else { continue };
         terms.insert(group.partition(), term);
         if before.get(&group.partition()) != Some(&term) {
-            this.note_election(group.partition(), term);
+            this.problems.note_election(group.partition(), term);
             lost.entry(former).or_default().push(group.partition());
         }
     }

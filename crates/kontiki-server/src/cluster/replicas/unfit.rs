@@ -53,7 +53,7 @@ async fn note_damage(this: &ThisNode) {
         };
         Problem::new(code::DATA_DAMAGED, severity, format!("a data file of {node} is damaged; its log names it"), remedy).on(node)
     });
-    this.note_problems("damage", problem);
+    this.problems.note("damage", problem);
 }
 
 async fn hand_over(this: &ThisNode) {

@@ -94,6 +94,6 @@ impl Reverted {
             let remedy = "stop it, move its data directory away, and start it with an empty directory";
             Problem::new(code::NODE_DISTRUSTED, Severity::Warning, summary, remedy).on(node)
         });
-        this.note_problems("reverted", older.chain(forgetful));
+        this.problems.note("reverted", older.chain(forgetful));
     }
 }
