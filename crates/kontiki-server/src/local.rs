@@ -119,7 +119,7 @@ impl Local {
 
     /// Returns the version of the access rules that apply to the caller, or `None` if the caller is exempt from them.
     fn rules_in_force(&self) -> Option<u64> {
-        (!self.this.authorizer.is_exempt(&self.origin)).then(|| self.this.access().version())
+        (!self.this.authorizer.is_exempt(&self.origin)).then(|| self.this.access.version())
     }
 
     /// Authorizes and admits a read, and serves it from this node's replica.
@@ -134,20 +134,20 @@ impl Local {
         }
 
         // Admit the read to its namespace before it takes one of the node's slots, so that it holds none while it waits.
-        let tenants = self.this.tenants();
+        let tenants = &self.this.access.tenants;
         let namespace = namespace::namespace_of(read);
         let mut ticket = match namespace {
             Some(id) if tenants.is_used() => Box::pin(tenants.admit(id, Demand::of_read(read))).await?.map(Box::new),
             _ => None,
         };
-        let _admitted = self.this.admission().read(read)?;
+        let _admitted = self.this.admission.read(read)?;
 
         let group =
             if namespace.is_some() { self.group(route).await } else { Box::pin(self.group_in_reach("read", route)).await }?;
         // A read that waits for a later write is not counted as in flight. Otherwise the load meter would see the calls of a
         // single sequential writer as concurrent.
         let waits = matches!(level, ReadLevel::AtLeast(token) if token.at(route.partition) > group.reader().clock());
-        let in_flight = if waits { None } else { self.this.meters().begin_read(route.partition) };
+        let in_flight = if waits { None } else { self.this.meters.begin_read(route.partition) };
 
         // An idle partition's clock is old, and a scan at that version could lose its history before the last page. Only the
         // leader can advance the clock.
@@ -176,7 +176,7 @@ impl Local {
         // Account for the read only now, because its cost depends on what it returned.
         match &in_flight {
             Some(in_flight) => in_flight.read(read, &reply.data),
-            None => self.this.meters().read(route.partition, read, &reply.data),
+            None => self.this.meters.read(route.partition, read, &reply.data),
         }
         if let Some(ticket) = &mut ticket {
             ticket.answered(&reply.data, self.rows_bytes_max as usize);
@@ -201,11 +201,11 @@ impl Local {
         let is_inline = share.is_some();
         let call = call(self.clone(), share);
         // A stopped node may have no threads left, and refuses the call at once.
-        if is_inline || self.this.stopping().is_cancelled() {
+        if is_inline || self.this.stopping.is_cancelled() {
             return call;
         }
-        let runtime = self.this.feeds().runtime.clone();
-        let node = self.this.node();
+        let runtime = self.this.feeds.runtime.clone();
+        let node = self.this.node;
         let stopped = move |_| Err(late(format!("{node} has stopped")));
         async move { AbortOnDropHandle::new(runtime.spawn(kontiki_observe::inherit(call))).await.unwrap_or_else(stopped) }.boxed()
     }
@@ -213,12 +213,12 @@ impl Local {
     /// Takes a share of the budget that lets a small read run in the caller's task. Scan pages get none, because a paused stream
     /// usually stops polling in the middle of a page.
     fn inline_read(&self) -> Option<InlineShare> {
-        if self.origin.link.is_some() { Some(InlineShare::FREE) } else { self.this.admission().inline_reads.take(1) }
+        if self.origin.link.is_some() { Some(InlineShare::FREE) } else { self.this.admission.inline_reads.take(1) }
     }
 
     /// Takes a share of the budget that lets a write run in the caller's task.
     fn inline_write(&self, size_bytes: impl FnOnce() -> usize) -> Option<InlineShare> {
-        let budget = &self.this.admission().inline_write_bytes;
+        let budget = &self.this.admission.inline_write_bytes;
         if self.origin.link.is_some() { Some(InlineShare::FREE) } else { budget.take(size_bytes().max(1)) }
     }
 
@@ -244,8 +244,8 @@ impl Local {
         mut work: Pin<&mut impl Future<Output = Result<T, CallError>>>,
         late: fn(String) -> CallError,
     ) -> Result<T, CallError> {
-        if self.this.stopping().is_cancelled() {
-            return Err(CallError::unavailable(format!("{} is stopping; ask another node", self.this.node())));
+        if self.this.stopping.is_cancelled() {
+            return Err(CallError::unavailable(format!("{} is stopping; ask another node", self.this.node)));
         }
 
         let since = Instant::now();
@@ -257,8 +257,8 @@ impl Local {
         let interrupted = async {
             tokio::select! {
                 biased;
-                () = sleep(within) => format!("{} did not finish within {} ms", self.this.node(), within.as_millis()),
-                () = self.this.aborting().cancelled() => format!("{} was stopped meanwhile", self.this.node()),
+                () = sleep(within) => format!("{} did not finish within {} ms", self.this.node, within.as_millis()),
+                () = self.this.aborting.cancelled() => format!("{} was stopped meanwhile", self.this.node),
             }
         };
 
@@ -272,11 +272,11 @@ impl Local {
         let took = timed.end(result.as_ref().err());
 
         if self.on_follower && !self.is_unconfirmed {
-            self.this.metrics().follower_read(result.is_ok());
+            self.this.metrics.follower_read(result.is_ok());
         }
         // A read that fails on a follower is retried on the leader, and is counted in the metrics there.
         if result.is_ok() || !self.on_follower {
-            self.this.metrics().operation(operation, took, &result);
+            self.this.metrics.operation(operation, took, &result);
         }
         result
     }
@@ -362,13 +362,13 @@ impl Endpoint for Local {
         let is_page = matches!(read, Read::Scan(_) | Read::Changes(_));
         let is_small_page = matches!(&read, Read::Scan(scan) if scan.rows_max <= SMALL_ROWS_MAX);
         let operation = if is_page { "scan" } else { "read" };
-        let is_counted = !is_page && self.origin.link.is_none() && self.this.admission().inline_reads.has_room();
+        let is_counted = !is_page && self.origin.link.is_none() && self.this.admission.inline_reads.has_room();
         let call = |mut local: Self, _| -> Answer<ReadReply> {
             local.is_unconfirmed = level != ReadLevel::Linearizable;
             Box::pin(async move {
                 let work = pin!(local.read_now(route, &level, &read, timeout));
                 let served = pin!(local.serve(operation, Some(route.partition), timeout, work, CallError::unavailable));
-                if is_counted { local.this.admission().inline_reads.count_if_waiting(served).await } else { served.await }
+                if is_counted { local.this.admission.inline_reads.count_if_waiting(served).await } else { served.await }
             })
         };
 
@@ -540,7 +540,7 @@ impl Endpoint for Local {
 
     fn refusals(&self, _: Duration) -> Answer<Refusals> {
         let allowed = self.authorize("Access/Refusals", Need::Admin);
-        std::future::ready(allowed.map(|()| self.this.access().refusals.lock().report())).boxed()
+        std::future::ready(allowed.map(|()| self.this.access.refusals.lock().report())).boxed()
     }
 
     fn audit(&self, after: u64, follow: bool, timeout: Duration) -> Answer<Answers<AuditRow>> {
@@ -563,7 +563,7 @@ impl Endpoint for Local {
             }
             NodeRequest::SlowCalls => {
                 let allowed = self.authorize("Diagnostics/SlowCalls", Need::Observe);
-                let calls = allowed.map(|()| NodeResponse::SlowCalls(self.this.node(), self.this.slow_calls().recent()));
+                let calls = allowed.map(|()| NodeResponse::SlowCalls(self.this.node, self.this.slow_calls.recent()));
                 std::future::ready(calls).boxed()
             }
             NodeRequest::Problems => {
@@ -587,15 +587,15 @@ impl Endpoint for Local {
     }
 
     fn cluster_level(&self) -> Option<Level> {
-        Some(self.this.level().now())
+        Some(self.this.level.now())
     }
 
     fn contact(&self) -> Contact {
-        if self.this.stopping().is_cancelled() { Contact::Over } else { Contact::Answers }
+        if self.this.stopping.is_cancelled() { Contact::Over } else { Contact::Answers }
     }
 
     fn is_reachable(&self) -> bool {
-        !self.this.stopping().is_cancelled()
+        !self.this.stopping.is_cancelled()
     }
 
     fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {

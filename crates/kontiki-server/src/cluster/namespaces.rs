@@ -33,7 +33,7 @@ use crate::state::this_node::ThisNode;
 pub(crate) async fn run(this: ThisNode, periods: Periods, may_split: bool) {
     let all = async {
         // The sender lives as long as the node.
-        let _ = this.access().adopted.subscribe().wait_for(|_| this.tenants().is_used()).await.map(drop);
+        let _ = this.access.adopted.subscribe().wait_for(|_| this.access.tenants.is_used()).await.map(drop);
         tokio::join!(
             sizes::follow(&this, periods.tick),
             sizes::verify(&this, periods.tick),
@@ -46,7 +46,7 @@ pub(crate) async fn run(this: ThisNode, periods: Periods, may_split: bool) {
             upkeep::run(&this, periods, may_split)
         )
     };
-    this.stopping().run_until_cancelled(Box::pin(all)).await;
+    this.stopping.run_until_cancelled(Box::pin(all)).await;
 }
 
 /// Removes the deleted namespaces whose grace period has passed, and purges all that are gone. No write may be in flight.

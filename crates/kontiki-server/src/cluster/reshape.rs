@@ -53,7 +53,7 @@ impl<'a> Repartitioner<'a> {
 
     /// Waits for any split or merge in progress, and checks that the map still contains the descriptors in `seen`.
     async fn turn(&self, seen: &[&Descriptor]) -> Result<(MutexGuard<'a, ()>, Held), CallError> {
-        let turn = self.this.repartitioning().one_at_a_time.lock().await;
+        let turn = self.this.repartitioning.one_at_a_time.lock().await;
         let held = self.this.system.read(self.system).await?;
         match seen.iter().find(|seen| held.map.get(seen.id) != Some(seen)) {
             Some(changed) => Err(has_changed(changed.id)),
@@ -90,12 +90,12 @@ impl<'a> Repartitioner<'a> {
         let child = held.partitioning.next.max(above_all).unwrap_or_default();
         let split = Split { epoch: parent.epoch, at, child_is_left, child, first };
         split.halves(parent)?;
-        let records_reasons = self.this.level().allows(Level::FEW_PARTITIONS);
+        let records_reasons = self.this.level.allows(Level::FEW_PARTITIONS);
         self.take_id(child, if records_reasons { reason_records(&held, &split.at, reason) } else { Vec::new() }).await?;
 
         let reason = reason.name();
         let Reply::Split(halves) = self.step(parent, step(split)).await? else { return Err(mixed_up()) };
-        self.this.metrics().partitions().split(reason);
+        self.this.metrics.partitions().split(reason);
         tracing::info!(parent = %halves[0].id, child = %child, keys = %halves[1].range, reason, "a partition was split");
 
         let mut halves = Vec::from(*halves);
@@ -152,7 +152,7 @@ impl<'a> Repartitioner<'a> {
             Err(error) => self.give_up(right, seal).await?.ok_or(error)?,
         };
 
-        self.this.metrics().partitions().merge("merged");
+        self.this.metrics.partitions().merge("merged");
         tracing::info!(left = %left.id, right = %right.id, keys = %joint.range, "two partitions were merged");
         self.record(std::slice::from_ref(&joint)).await?;
         Ok(joint)
@@ -240,7 +240,7 @@ impl<'a> Repartitioner<'a> {
         // So if the right one is still in the map, it was not absorbed.
         if newest().await?.map.get(right.id).is_some() {
             self.step(right, ReshapeStep::Propose(Reshape::Unseal { seal })).await?;
-            self.this.metrics().partitions().merge("given_up");
+            self.this.metrics.partitions().merge("given_up");
             tracing::info!(left = %seal.into.partition, right = %right.id, "a merge was aborted");
         }
         Ok(None)

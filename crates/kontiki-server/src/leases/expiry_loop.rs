@@ -51,7 +51,7 @@ pub(crate) async fn run(this: ThisNode) {
     loop {
         tokio::select! {
             biased;
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
             _ = ticks.tick() => {
                 tick_count += 1;
                 let counts_before = std::mem::take(&mut counts);
@@ -63,7 +63,7 @@ pub(crate) async fn run(this: ThisNode) {
                         }
                     }
                 }
-                this.metrics().leases().leases.set(counts.values().sum::<usize>() as i64);
+                this.metrics.leases().leases.set(counts.values().sum::<usize>() as i64);
             }
             Some(done) = running.next() => drop(busy.remove(&done)),
         }
@@ -92,7 +92,7 @@ fn due_jobs(
 ) -> BTreeMap<Job, Vec<LeaseRef>> {
     let now_ms = group.turn_led_time().filter(|_| group.reader().seal().is_none());
     let mut due = BTreeMap::<_, Vec<_>>::new();
-    this.metrics().leases().stood.inc_by(group.take_time_stood().as_secs_f64());
+    this.metrics.leases().stood.inc_by(group.take_time_stood().as_secs_f64());
 
     let expiry = group.reader().ends();
     let mut table = expiry.lock();
@@ -101,7 +101,7 @@ fn due_jobs(
         let has_deadlines = table.has_deadlines();
         // Release the lease table first, because the lease clock takes its own lock and then the table's.
         drop(table);
-        if has_deadlines && this.level().allows(Level::HARDENING) && group.doubts_led_time() {
+        if has_deadlines && this.level.allows(Level::HARDENING) && group.doubts_led_time() {
             due.insert(Job::Compare, Vec::new());
         }
         return due;
@@ -125,7 +125,7 @@ fn due_jobs(
     }
     drop(table);
 
-    let map = this.map_copy().current();
+    let map = this.map.current();
     remotes
         .into_iter()
         .for_each(|remote| due.entry(Job::RemoteLeases(map.lookup(&remote.at).map(|home| home.id))).or_default().push(remote));

@@ -27,7 +27,7 @@ impl Local {
     /// audited.
     pub(super) fn audit_later(&self, change: String) {
         let Self { this, origin, .. } = self;
-        if this.level().allows(Level::ACCESS)
+        if this.level.allows(Level::ACCESS)
             && this.authorizer.as_if_closed(origin, Need::Node).is_err()
             && let Ok(user) = this.authorizer.as_if_closed(origin, Need::Known)
             && let Err(full) = this.audit.try_send((user, change))
@@ -57,7 +57,7 @@ impl Local {
     /// Lets a replica's clock advance beyond `newest` to a version that some partition has reached, as after a wall clock was ahead.
     pub(super) async fn check_reached(&self, group: &Group, version: Version, newest: Version) -> Result<(), CallError> {
         let this = &self.this;
-        let map = this.map_copy().current();
+        let map = this.map.current();
         // The clock of a pinned partition counts revisions, which an import may set.
         let has_reached = |partition, clock| clock >= version && map.get(partition).is_none_or(|one| !one.is_pinned());
 
@@ -82,7 +82,7 @@ impl Local {
         let Self { this, origin, .. } = self;
         system_write::newest(this).await?;
         self.authorize("Access/Users", Need::Known)?;
-        let policy = this.access().policy();
+        let policy = this.access.policy();
         let sees_all = this.authorizer.may(origin, Need::Admin);
         let own = this.authorizer.caller_name(origin);
         let rules = policy.rules();
@@ -91,7 +91,7 @@ impl Local {
             version: rules.head.version,
             mode: rules.head.mode,
             users: shown.map(|(name, user)| (name.clone(), user.clone())).collect(),
-            authority: this.access().own().authority.into(),
+            authority: this.access.own().authority.into(),
             now_ms: this.wall_ms(),
         })
     }
@@ -99,7 +99,7 @@ impl Local {
     pub(super) async fn revoked_now(&self) -> Result<BTreeMap<Fingerprint, NodeId>, CallError> {
         system_write::newest(&self.this).await?;
         self.authorize("Access/RevokedKeys", Need::Admin)?;
-        Ok(self.this.access().policy().rules().head.revoked.clone())
+        Ok(self.this.access.policy().rules().head.revoked.clone())
     }
 
     /// Serves a request about etcd's accounts and roles.
@@ -111,12 +111,12 @@ impl Local {
         }
         self.bounded("users", within, system_write::newest(this), CallError::unavailable).await?;
         self.authorize("Access/Logins", Need::Known)?;
-        let shown = this.access().policy().logins().shown(this.authorizer.may(origin, Need::Admin));
+        let shown = this.access.policy().logins().shown(this.authorizer.may(origin, Need::Admin));
         Ok(NodeResponse::Logins(Box::new(shown)))
     }
 
     pub(super) async fn rules_kept(&self, version: u64) -> Result<(), CallError> {
-        let access = self.this.access();
+        let access = &self.this.access;
         access.reach(version).await;
         // The wait cannot fail, because the channel's sender lives as long as `access`.
         let _ = access.kept.subscribe().wait_for(|kept| *kept >= version).await;
@@ -127,7 +127,7 @@ impl Local {
         system_write::newest(&self.this).await?;
         self.authorize("Access/Audit", Need::Admin)?;
         let pages = stream::try_unfold((self.clone(), after), move |(local, after)| async move {
-            let page = local.this.stopping().run_until_cancelled(local.audit_page(after, follow)).await;
+            let page = local.this.stopping.run_until_cancelled(local.audit_page(after, follow)).await;
             let page = page.ok_or_else(|| CallError::unavailable("the node is stopping"))??;
             let last = page.last().map(|row| row.number);
             Ok::<_, CallError>(last.map(|last| (stream::iter(page).map(Ok), (local, last))))

@@ -27,13 +27,13 @@ impl Local {
             return Ok(None);
         }
         let is_fit = |group: &Group| {
-            self.this.level().allows(Level::FEW_PARTITIONS)
+            self.this.level.allows(Level::FEW_PARTITIONS)
                 && serves(group, route)
                 && group.is_following()
                 && succession::lacking(&self.this, group).is_none()
         };
         // Read the version of the access rules first, so that the checks use rules at least as new as that version.
-        let version = self.this.access().version();
+        let version = self.this.access.version();
         match self.this.replicas.get(route.partition) {
             Some(group) if is_fit(&group) => Ok(Some(version)),
             _ => Err(self.redirect(route.partition)),

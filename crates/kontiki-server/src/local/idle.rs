@@ -28,7 +28,7 @@ impl Local {
         }
         let clock = group.reader().clock();
         let now_ms = self.this.wall_ms();
-        let is_old = Duration::from_millis(now_ms.saturating_sub(clock.ms())) > self.this.feeds().retention / MOVES_PER_RETENTION;
+        let is_old = Duration::from_millis(now_ms.saturating_sub(clock.ms())) > self.this.feeds.retention / MOVES_PER_RETENTION;
         // A partition that was never written has no rows to page through.
         let is_due = is_old && clock > Version::ZERO && group.descriptor().clock == ClockKind::Hybrid;
         (is_due && (self.on_follower || group.is_leader())).then(|| Version::from_ms(now_ms))

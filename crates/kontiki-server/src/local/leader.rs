@@ -12,8 +12,8 @@ impl Local {
         let group = self.this.replicas.get(partition).ok_or(Retry::UnknownPartition { partition })?;
         group.transfer_leader(to).await?;
 
-        if to == self.this.node() {
-            self.this.leader_placement().note_request(&group);
+        if to == self.this.node {
+            self.this.leaders.note_request(&group);
             self.audit_later(format!("keep the leadership of {partition} on {to}"));
         } else {
             self.audit_later(format!("transfer the leadership of {partition} to {to}"));

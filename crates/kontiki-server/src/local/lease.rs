@@ -32,7 +32,7 @@ impl Local {
             self.authorize("renew", Need::WriteRange(&KeyRange::of_key(&lease.at)))?;
         }
 
-        self.this.level().check(Level::LEASES)?;
+        self.this.level.check(Level::LEASES)?;
 
         // Renewals bypass admission control, so that leases do not expire because writes have used up its capacity.
         let group = if only_look { self.newest(route, wait).await? } else { self.group(route).await? };
@@ -52,13 +52,13 @@ impl Local {
 
         let ids = leases.iter().zip(&own).filter(|(_, is_own)| **is_own).map(|(lease, _)| lease.id).collect();
         let mut ttls = self.with_successors(&group, route, group.renew(route.epoch, ids).await)?.into_iter();
-        self.this.metrics().leases().renewals.inc_by(ttls.len() as u64);
+        self.this.metrics.leases().renewals.inc_by(ttls.len() as u64);
         Ok(own.into_iter().map(|is_own| if is_own { ttls.next().unwrap_or(0) } else { 0 }).collect())
     }
 
     /// Returns the leader's replica once it has applied all acknowledged writes, including leases granted in transactions.
     async fn newest(&self, route: Route, wait: Duration) -> Result<Group, CallError> {
-        let _admitted = self.this.admission().read(&Read::Clock)?;
+        let _admitted = self.this.admission.read(&Read::Clock)?;
         let group = self.group(route).await?;
         self.of_whole(&group, route, group.read(&ReadLevel::Linearizable, &Read::Clock, wait).await)?;
         Ok(group)
@@ -133,7 +133,7 @@ impl Local {
         limits::check_range(&range)?;
         let read = ReadRange { range: range.clone(), since: at }.first_change();
         self.authorize_read("Leases/Lifetimes", route, &read)?;
-        let _admitted = self.this.admission().read(&read)?;
+        let _admitted = self.this.admission.read(&read)?;
         let group = self.group(route).await?;
         // The read's result is discarded. Like a scan, it waits until the replica has reached the version and the transactions
         // below that version are resolved.

@@ -24,7 +24,7 @@ impl Local {
         Box::pin(async move {
             let polled = poll_fn(|cx| {
                 // The timers and tasks that it starts must not depend on the caller's runtime.
-                let _entered = local.this.feeds().runtime.enter();
+                let _entered = local.this.feeds.runtime.enter();
                 Poll::Ready(pin!(unconstrained(&mut page)).poll(cx))
             });
             let Poll::Ready(reply) = polled.await else {

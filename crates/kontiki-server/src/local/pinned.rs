@@ -53,19 +53,19 @@ impl Local {
     }
 
     pub(super) async fn pinned_now(&self, route: Route, call: Call, wait: Duration) -> Result<Answer, CallError> {
-        self.this.level().check(Level::PINNED)?;
+        self.this.level.check(Level::PINNED)?;
         let follower_rules = self.follower_rules(route, matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)))?;
         let (group, namespace) = self.pinned_group(route).await?;
         let is_small = call.is_small();
         self.this.authorizer.check_namespace(namespace)?;
 
-        let authorized_by = self.this.access().version();
+        let authorized_by = self.this.access.version();
         self.authorize_pinned(&group, namespace, &call)?;
         match call {
             Call::Change(step) => self.change_pinned(&group, namespace, step, wait).await,
             Call::Renew(lease) => {
                 let ttls = group.renew(route.epoch, vec![LeaseId(lease.cast_unsigned())]).await?;
-                self.this.metrics().leases().renewals.inc();
+                self.this.metrics.leases().renewals.inc();
                 let lease =
                     ttls.first().filter(|ttl_ms| **ttl_ms > 0).map(|&ttl_ms| Lease { ttl_ms, left_ms: ttl_ms, keys: Vec::new() });
                 let answer = group.query_pinned(Query::Members, (Freshness::AtLeast(0), true), wait).await?;
@@ -76,7 +76,7 @@ impl Local {
                 let answer = self.query_pinned(&group, namespace, query, (freshness, is_small), follower_rules, wait).await?;
                 // Authorize again if the access rules have changed. A query may wait, and must not return data written after the
                 // caller's permission was revoked.
-                if let Some(call) = again.filter(|_| authorized_by != self.this.access().version()) {
+                if let Some(call) = again.filter(|_| authorized_by != self.this.access.version()) {
                     self.authorize_pinned(&group, namespace, &call)?;
                 }
                 Ok(answer)
@@ -98,7 +98,7 @@ impl Local {
                     return Ok(Answer { revision: 0, compacted: 0, term: 0, body: Err(refusal) });
                 }
                 let puts_when_full =
-                    self.this.tenants().full(namespace).is_some() && txn.ops().any(|op| matches!(op, Op::Put(_)));
+                    self.this.access.tenants.full(namespace).is_some() && txn.ops().any(|op| matches!(op, Op::Put(_)));
                 (txn.ops().count(), puts_when_full && !Box::pin(full::accepts_pinned(group, txn, wait / 2)).await?)
             }
             Change::Import(Import::Copy { pairs, .. } | Import::Follow { changes: pairs }) => (pairs.len(), true),
@@ -118,20 +118,20 @@ impl Local {
 
         // As in etcd, the size limit applies to a transaction with a put in any branch, and to a lease grant.
         if grows || (!only_removes && matches!(step.change, Change::Txn(_))) {
-            if self.this.fitness().is_any_full() {
+            if self.this.fitness.is_any_full() {
                 disk_space::check_room(&self.this, &group.descriptor())?;
             }
             total::check_room(&self.this, group, wait / 4).await?;
         }
 
-        let _ticket = self.this.tenants().admit(namespace, Demand::of_write(keys, bytes).removing(only_removes)).await?;
-        let _admitted = self.this.admission().write(bytes)?;
-        self.this.meters().pinned(group.partition(), keys, Some(bytes));
+        let _ticket = self.this.access.tenants.admit(namespace, Demand::of_write(keys, bytes).removing(only_removes)).await?;
+        let _admitted = self.this.admission.write(bytes)?;
+        self.this.meters.pinned(group.partition(), keys, Some(bytes));
 
         let answer = group.change_pinned_within(step, Some(wait / 2)).await?;
         if compacts && answer.body.is_ok() {
             let group = group.clone();
-            tokio::spawn(self.this.stopping().clone().run_until_cancelled_owned(async move { pinning::trim(&group).await }));
+            tokio::spawn(self.this.stopping.clone().run_until_cancelled_owned(async move { pinning::trim(&group).await }));
         }
         Ok(answer)
     }
@@ -148,9 +148,9 @@ impl Local {
         // Watches and cluster queries count toward no quota. Other queries count as a get or a small page.
         let like = if how.1 { Read::Clock } else { ReadRange { range: KeyRange::all(), since: Version::ZERO }.first_change() };
         let is_counted = matches!(query, Query::Read(_) | Query::Hash(_));
-        let mut ticket = if is_counted { self.this.tenants().admit(namespace, Demand::of_read(&like)).await? } else { None };
+        let mut ticket = if is_counted { self.this.access.tenants.admit(namespace, Demand::of_read(&like)).await? } else { None };
         let is_waiting = matches!(&query, Query::History(asked) if asked.is_live);
-        let _admitted = self.this.admission().read(if is_waiting { &Read::Clock } else { &like })?;
+        let _admitted = self.this.admission.read(if is_waiting { &Read::Clock } else { &like })?;
 
         if let Some(rules_version) = follower_rules {
             Box::pin(group.confirm_as_follower(rules_version, wait)).await?;
@@ -161,7 +161,7 @@ impl Local {
         match &mut answer.body {
             Ok(Body::Txn(reply)) => {
                 let (pairs, bytes) = returned(reply);
-                self.this.meters().pinned(group.partition(), pairs, None);
+                self.this.meters.pinned(group.partition(), pairs, None);
                 ticket.iter_mut().for_each(|ticket| ticket.returned(bytes, (!how.1).then_some(pairs)));
             }
             Ok(Body::Lease(Some(lease))) if !self.this.authorizer.is_exempt(&self.origin) => {
@@ -169,7 +169,7 @@ impl Local {
                 lease.keys.retain(|user| self.this.authorizer.may(&self.origin, Need::Read(group.partition(), &may_read(user))));
             }
             Ok(Body::Status(status)) => {
-                status.is_full = self.this.tenants().full(namespace).is_some();
+                status.is_full = self.this.access.tenants.full(namespace).is_some();
                 if let Some((bytes, quota)) = total::measure(&self.this, group, STATUS_RECOUNT_TIMEOUT.min(wait / 4)).await {
                     status.bytes = bytes;
                     status.is_full = status.is_full || bytes >= quota;

@@ -43,7 +43,7 @@ impl<'a> Timed<'a> {
     fn end_with(&mut self, error: impl FnOnce() -> Option<&'static str>) -> Duration {
         let at = Instant::now();
         let took = at - self.since;
-        let is_slow = took >= self.local.this.slow_calls().threshold;
+        let is_slow = took >= self.local.this.slow_calls.threshold;
         if let Some(partition) = self.partition.take()
             && (is_slow || kontiki_observe::is_explaining() || self.stopwatch.span().is_some())
         {
@@ -75,7 +75,7 @@ impl Local {
     /// Returns the span in which this node serves a call.
     #[cold]
     fn span(&self, operation: &'static str, partition: PartitionId) -> Span {
-        debug_span!(target: TRACE_TARGET, "serve", operation, %partition, node = %self.this.node(), stages = Empty, error = Empty)
+        debug_span!(target: TRACE_TARGET, "serve", operation, %partition, node = %self.this.node, stages = Empty, error = Empty)
     }
 
     /// Builds a call's report, and adds it to the call's tracing span, to the caller's explanation and, if the call was slow, to
@@ -105,9 +105,9 @@ impl Local {
 
     /// Adds a report to the caller's explanation, and to the node's slow calls if `delay` reaches the slow-call threshold.
     pub(super) fn publish(&self, mut report: CallReport, delay: Duration) {
-        report.node = Some(self.this.node());
+        report.node = Some(self.this.node);
         report.ended_ms = self.this.wall_ms();
-        let slow_calls = self.this.slow_calls();
+        let slow_calls = &self.this.slow_calls;
         if delay >= slow_calls.threshold {
             slow_calls.add(&report);
         }
@@ -129,14 +129,14 @@ impl Local {
             Stage::Lock => stopwatch.blocker().map(|blocker| blocker.to_string()).unwrap_or_default(),
             Stage::Engine => self.engine_trouble(),
             Stage::Confirm => {
-                let map = self.this.map_copy().current();
-                let trips = self.this.round_trips().all();
+                let map = self.this.map.current();
+                let trips = self.this.round_trips.all();
                 let others = map.get(partition).into_iter().flat_map(|descriptor| &descriptor.replicas);
                 let trip = |node: NodeId| match trips.get(&node) {
                     Some(us) => format!("round trip to {node} {}", Millis::from(Duration::from_micros(*us))),
                     None => format!("no ping answered by {node}"),
                 };
-                let others = others.filter(|replica| replica.votes() && replica.node != self.this.node());
+                let others = others.filter(|replica| replica.votes() && replica.node != self.this.node);
                 others.map(|replica| trip(replica.node)).collect::<Vec<_>>().join("; ")
             }
             _ => String::new(),
@@ -146,7 +146,7 @@ impl Local {
     /// Returns a clause with a peer's round-trip time and fsync latency as measured by pings, to be appended to a sentence about
     /// that peer. The clause is empty if these figures are unknown.
     fn about(&self, peer: NodeId) -> String {
-        let Some((trip, fsync)) = self.this.round_trips().of(peer) else { return String::new() };
+        let Some((trip, fsync)) = self.this.round_trips.of(peer) else { return String::new() };
         format!(", its round trip is {} and its fsync {}", Millis::from(trip), Millis::from(fsync))
     }
 

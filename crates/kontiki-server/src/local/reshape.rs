@@ -28,7 +28,7 @@ impl Local {
 
         // A cluster without authentication lets everyone read these reports. But if etcd's authentication is enabled, hide the
         // keys of pinned (etcd-compatible) namespaces from callers without the `observe` permission.
-        if self.this.access().has_logins() && self.this.authorizer.as_if_closed(&self.origin, Need::Observe).is_err() {
+        if self.this.access.has_logins() && self.this.authorizer.as_if_closed(&self.origin, Need::Observe).is_err() {
             for report in own.iter_mut().filter(|report| report.descriptor.is_pinned()) {
                 report.finding.iter_mut().for_each(|finding| finding.span.clear());
                 if let Some(figures) = &mut report.figures {
@@ -42,7 +42,7 @@ impl Local {
         }
 
         match settings {
-            Some(settings) => *self.this.repartitioning().received_settings.lock() = settings,
+            Some(settings) => *self.this.repartitioning.received_settings.lock() = settings,
             // Add the reasons for the split keys only if the caller sent no settings. The placement driver, which sends the
             // settings every round, has the reasons already.
             None => reports::add_boundaries(&self.this, &mut own).await,
@@ -98,8 +98,8 @@ impl Local {
                 Ok(Reply::Steps(vec![StepReply::GrantVersions(versions)]))
             }
             ReshapeStep::Fence(epoch) => group.fence(epoch).await.map(Reply::Descriptor),
-            ReshapeStep::Flush { node, .. } if node != self.this.node() => {
-                Err(CallError::unavailable(format!("{} answers at the address of {node}", self.this.node())))
+            ReshapeStep::Flush { node, .. } if node != self.this.node => {
+                Err(CallError::unavailable(format!("{} answers at the address of {node}", self.this.node)))
             }
             ReshapeStep::Flush { bounds, seal, .. } => {
                 let reader = group.reader();
@@ -127,7 +127,7 @@ impl Local {
         parent.leads().await?;
         split.halves(&parent.descriptor())?;
         let child = split.child;
-        let is_known = groups.get(child).is_some() || self.this.map_copy().current().get(child).is_some();
+        let is_known = groups.get(child).is_some() || self.this.map.current().get(child).is_some();
         if is_known || child.0 > ID_MAX || self.this.disk.blocking(move || groups.was_removed(child)).await?? {
             return Err(Reject::invalid(format!("the child needs an unused id up to {ID_MAX}, and {child} is not one")).into());
         }

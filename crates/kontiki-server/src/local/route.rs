@@ -37,7 +37,7 @@ impl Local {
         let partition = route.partition;
         if let Some(groups) = self.this.replicas.groups().filter(|_| found.is_none() && route.epoch.bounds > 1) {
             let is_for_here =
-                self.this.map_copy().current().get(partition).is_none_or(|known| known.replica_on(groups.node()).is_some());
+                self.this.map.current().get(partition).is_none_or(|known| known.replica_on(groups.node()).is_some());
             let asked = groups.clone();
             if is_for_here
                 && !self.this.replicas.is_broken(partition)
@@ -74,7 +74,7 @@ impl Local {
     /// descriptor, and those of the partitions that may have taken over its keys since.
     pub(super) fn stale(&self, group: &Group, route: Route) -> CallError {
         let own = group.descriptor();
-        let map = self.this.map_copy().current();
+        let map = self.this.map.current();
         let is_successor = |other: &&Descriptor| other.epoch.bounds > route.epoch.bounds.max(1);
         let (before, after) = map.partitions.split_at(map.index_of(&own.range.start).unwrap_or_default());
         let near = before

@@ -67,17 +67,17 @@ impl Local {
         };
         // If the write uses a lease that is stored in another partition, that partition has to take part, which makes the write a
         // transaction.
-        let is_plain = is_local && !(has_remote_lease && self.this.level().allows(Level::HARDENING));
+        let is_plain = is_local && !(has_remote_lease && self.this.level.allows(Level::HARDENING));
         if is_local && !is_plain && txn.write.request.is_none() {
             return Box::pin(self.commit_in_own_session(&group, taken(txn), within)).await;
         }
 
         // Check disk space and quotas before proposing. Applying must not depend on them, because they differ between nodes.
-        if self.this.fitness().is_any_full() {
+        if self.this.fitness.is_any_full() {
             Box::pin(self.check_disk_space(&group, txn, within)).await?;
         }
         let _ticket =
-            if self.this.tenants().is_used() { Box::pin(self.admit_write(txn, within)).await?.map(Box::new) } else { None };
+            if self.this.access.tenants.is_used() { Box::pin(self.admit_write(txn, within)).await?.map(Box::new) } else { None };
 
         // After a split or merge, the request may belong to a session that another partition opened.
         if let Some(request) = txn.write.request
@@ -89,8 +89,8 @@ impl Local {
 
         let committed = if is_plain {
             let bytes = txn.size_bytes();
-            let _admitted = self.this.admission().write(bytes)?;
-            let _in_flight = self.this.meters().write(route.partition, &txn.write, bytes);
+            let _admitted = self.this.admission.write(bytes)?;
+            let _in_flight = self.this.meters.write(route.partition, &txn.write, bytes);
             // Wait for locks for only half the timeout, so that a write that gives up is known not to be applied.
             let written = group.write_after(taken_write(&mut txn.write), txn.after, within / 2).await;
             self.with_successors(&group, route, written).map(|reply| (Branch::Then, reply))
@@ -102,14 +102,14 @@ impl Local {
         if let Err(CallError::Reject(failed @ Reject::ConditionFailed { .. })) = &committed
             && counter::refused(failed).is_none()
         {
-            self.this.metrics().txn().conflicts.inc();
+            self.this.metrics.txn().conflicts.inc();
         }
         committed
     }
 
     /// Applies the lower limits of a cluster that has not reached the raised ones.
     fn check_limits_of_level(&self, txn: &Txn) -> Result<(), CallError> {
-        let level = self.this.level();
+        let level = &self.this.level;
         if level.allows(Level::WRITE_LIMITS) {
             return Ok(());
         }
@@ -123,7 +123,7 @@ impl Local {
     /// Checks that each partition to which the write may add data has room for it.
     async fn check_disk_space(&self, group: &Group, txn: &Txn, within: Duration) -> Result<(), CallError> {
         let own = group.descriptor();
-        let map = self.this.map_copy().current();
+        let map = self.this.map.current();
         let room = txn.ops().filter(|op| full::added_bytes(std::slice::from_ref(*op)) > 0).try_for_each(|op| {
             let partition = if own.range.contains(op.key()) { Some(&*own) } else { map.lookup(op.key()) };
             partition.map_or(Ok(()), |partition| disk_space::check_room(&self.this, partition))
@@ -162,7 +162,7 @@ impl Local {
     /// client.
     async fn commit_in_own_session(&self, group: &Group, txn: Txn, within: Duration) -> Result<(Branch, WriteReply), CallError> {
         group.leads().await?;
-        let _place = self.this.admission().forward_in(self.this.tenants(), txn.namespace())?;
+        let _place = self.this.admission.forward_in(&self.this.access.tenants, txn.namespace())?;
         self.this.network.client(within)?.in_namespace(txn.namespace()).commit_for_caller(txn).await
     }
 
@@ -179,10 +179,10 @@ impl Local {
             return Err(self.stale(group, route));
         }
 
-        self.this.level().check(Level::TRANSACTIONS)?;
+        self.this.level.check(Level::TRANSACTIONS)?;
         // Refuse before any participant takes locks, or is sent an operation that it cannot decode.
         if txn.ops().any(|op| op.level() == Level::COUNTERS) {
-            self.this.level().check(Level::COUNTERS)?;
+            self.this.level.check(Level::COUNTERS)?;
         }
 
         group.leads().await?;
@@ -201,14 +201,14 @@ impl Local {
         limits::check_read_ranges(reads)?;
         self.authorize("read", Need::Partition(route.partition))?;
         reads.iter().try_for_each(|read| self.authorize_read("read", route, &read.first_change()))?;
-        let _admitted = self.this.admission().read(&Read::Clock)?;
+        let _admitted = self.this.admission.read(&Read::Clock)?;
         let group = self.group(route).await?;
         let own = group.descriptor();
         if !reads.iter().all(|read| own.range.contains_range(&read.range)) {
             return Err(self.stale(&group, route));
         }
         let unchanged = self.of_whole(&group, route, group.validate(reads, wait).await)?;
-        self.this.metrics().txn().conflicts.inc_by(unchanged.is_none().into());
+        self.this.metrics.txn().conflicts.inc_by(unchanged.is_none().into());
         Ok(unchanged)
     }
 
@@ -222,17 +222,17 @@ impl Local {
         within: Duration,
     ) -> Result<StepReply, CallError> {
         self.authorize("Kv/Step", Need::Node)?;
-        if matches!(&step, TxnStep::Abort { txn } if self.this.transactions().preparing.lock().contains(txn)) {
+        if matches!(&step, TxnStep::Abort { txn } if self.this.transactions.preparing.lock().contains(txn)) {
             return Err(CallError::unavailable("the transaction is not abandoned: its coordinator is still sending its parts"));
         }
 
-        let _in_flight = self.this.meters().step(route.partition, &step);
+        let _in_flight = self.this.meters.step(route.partition, &step);
         if let TxnStep::Prepare { part, .. } | TxnStep::PrepareBranches { part, .. } | TxnStep::PreparePage { part, .. } = &step
-            && let Some(op) = part.ops().next().filter(|_| self.this.tenants().is_used())
+            && let Some(op) = part.ops().next().filter(|_| self.this.access.tenants.is_used())
         {
             // A coordinator with stale rules must not write into a namespace that has been purged here.
             self.this.authorizer.check_namespace(key::namespace_of(op.key()))?;
-            self.this.tenants().note_written(key::namespace_of(op.key()));
+            self.this.access.tenants.note_written(key::namespace_of(op.key()));
         }
 
         let wait = if waits { self.this.network.allow(PREPARE_WAITS, 3).min(within / 2) } else { Duration::ZERO };

@@ -35,7 +35,7 @@ impl Local {
         limits::check_watched(&asked.range)?;
         let read = ReadRange { range: asked.range.clone(), since: Version::ZERO }.first_change();
         self.authorize_read("watch", route, &read)?;
-        self.this.level().check(Level::LEASES)?;
+        self.this.level.check(Level::LEASES)?;
 
         let group = self.group(route).await?;
         if !group.descriptor().range.contains_range(&asked.range) {
@@ -58,7 +58,7 @@ impl Local {
             Ok(delivery) => {
                 // Authorize after reading, so that nothing written after the caller's permission was revoked is delivered.
                 let authorized = local.authorize_read("watch", route, &read);
-                authorized.inspect_err(|error| local.this.metrics().watch().ended(error)).map(|()| delivery)
+                authorized.inspect_err(|error| local.this.metrics.watch().ended(error)).map(|()| delivery)
             }
         });
         Ok(authorized.boxed())
@@ -66,11 +66,11 @@ impl Local {
 
     /// Streams the node's current map and each later one, until the node stops.
     pub(crate) fn maps_now(&self) -> Answers<PartitionMap> {
-        let mut maps = self.this.map_copy().subscribe();
+        let mut maps = self.this.map.subscribe();
         maps.mark_changed();
         let next = |(local, mut maps): (Self, tokio::sync::watch::Receiver<std::sync::Arc<PartitionMap>>)| async move {
-            if !matches!(local.this.stopping().run_until_cancelled(maps.changed()).await, Some(Ok(()))) {
-                return Err(CallError::unavailable(format!("{} is stopping; ask another node", local.this.node())));
+            if !matches!(local.this.stopping.run_until_cancelled(maps.changed()).await, Some(Ok(()))) {
+                return Err(CallError::unavailable(format!("{} is stopping; ask another node", local.this.node)));
             }
             local.authorize("Watch/Partitions", Need::Map)?;
             maps.mark_unchanged();

@@ -103,7 +103,7 @@ impl ClusterService {
             return Err(failed(Reject::invalid("addr is not set; give the address that the node will serve at, as host:port")));
         }
         // A member that has moved may be needed for the quorum that records its address.
-        self.local.this().map_copy().note_announced(store, &addr);
+        self.local.this().map.note_announced(store, &addr);
         let join = Join { addr, store, zone, cluster_name, former: former_node_id.map(NodeId), level: known_level.into() };
         let joined = self.change(local, ClusterChange::Join(join), local_only, time).await?;
         let joined = joined.ok_or_else(|| Status::internal("the response to a join has no node id"))?;

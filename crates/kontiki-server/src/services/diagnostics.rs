@@ -46,8 +46,8 @@ implement!(
     #[async_trait]
     impl Diagnostics for DiagnosticsService {
         async fn slow_calls(&self, _: Request<v1::SlowCallsRequest>) -> Result<Response<v1::SlowCallsResponse>, Status> {
-            let calls = self.0.this().slow_calls().recent().into_iter().map(Into::into).collect();
-            counted(&self.0, "Diagnostics/SlowCalls", Ok(v1::SlowCallsResponse { node_id: self.0.this().node().0, calls }))
+            let calls = self.0.this().slow_calls.recent().into_iter().map(Into::into).collect();
+            counted(&self.0, "Diagnostics/SlowCalls", Ok(v1::SlowCallsResponse { node_id: self.0.this().node.0, calls }))
         }
 
         async fn problems(&self, _: Request<v1::ProblemsRequest>) -> Result<Response<v1::ProblemsResponse>, Status> {

@@ -41,24 +41,24 @@ impl Host for EtcdHost {
     }
 
     fn identity(&self) -> (ClusterId, NodeId) {
-        (self.0.own.identity().cluster, self.0.node())
+        (self.0.own.identity().cluster, self.0.node)
     }
 
     fn map(&self) -> Arc<PartitionMap> {
-        self.0.map_copy().current()
+        self.0.map.current()
     }
 
     fn pinned(&self, name: &str) -> Option<NamespaceId> {
-        let id = self.0.access().policy().namespaces().named(name).filter(|found| found.gone_at_ms.is_none())?.id;
+        let id = self.0.access.policy().namespaces().named(name).filter(|found| found.gone_at_ms.is_none())?.id;
         self.map().lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned).then_some(id)
     }
 
     fn has_auth(&self) -> bool {
-        self.0.access().has_logins()
+        self.0.access.has_logins()
     }
 
     fn until_auth(&self) -> BoxFuture<'static, ()> {
-        let access = self.0.access().clone();
+        let access = self.0.access.clone();
         Box::pin(async move {
             // The wait cannot fail, because the channel's sender lives as long as `access`.
             let _ = access.adopted.subscribe().wait_for(|_| access.has_logins()).await.map(drop);
@@ -66,7 +66,7 @@ impl Host for EtcdHost {
     }
 
     fn policy(&self) -> Arc<Policy> {
-        Arc::clone(&self.0.access().policy())
+        Arc::clone(&self.0.access.policy())
     }
 
     fn token_for(&self, policy: &Policy, user: &str) -> String {
@@ -75,11 +75,11 @@ impl Host for EtcdHost {
     }
 
     fn is_silent(&self, node: NodeId) -> bool {
-        self.0.round_trips().answered().get(&node) == Some(&false)
+        self.0.round_trips.answered().get(&node) == Some(&false)
     }
 
     fn count(&self, method: &'static str, result: &Result<(), Status>) {
-        self.0.metrics().grpc(method, result);
+        self.0.metrics.grpc(method, result);
     }
 
     fn is_live(&self) -> bool {
@@ -100,13 +100,13 @@ impl Host for EtcdHost {
             let state = group.reader().check_state();
             state.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|found| found.id == group.replica()))
         };
-        self.0.fitness().own().is_damaged || self.0.replicas.all().iter().any(is_blamed)
+        self.0.fitness.own().is_damaged || self.0.replicas.all().iter().any(is_blamed)
     }
 
     fn metrics(&self, namespace: &str) -> String {
-        let quota = self.0.access().policy().namespaces().named(namespace).map(|found| found.quotas.total_bytes);
+        let quota = self.0.access.policy().namespaces().named(namespace).map(|found| found.quotas.total_bytes);
         let fsyncs = self.0.replicas.groups().map(|groups| groups.fsync_histogram());
-        self.0.metrics().etcd().text(fsyncs, quota.filter(|bytes| *bytes != Quotas::UNLIMITED))
+        self.0.metrics.etcd().text(fsyncs, quota.filter(|bytes| *bytes != Quotas::UNLIMITED))
     }
 
     fn snapshot(&self, client: Client, namespace: &str) -> Option<BoxStream<'static, Result<Bytes, Error>>> {
@@ -245,7 +245,7 @@ impl EtcdCaller {
     }
 
     fn meter_of(&self, is_stream: bool) -> Option<Arc<dyn Meter>> {
-        let buffers = self.this.buffers()?;
+        let buffers = self.this.buffers.as_ref()?;
         let account = self.connection.account();
         let upload = Upload::new(if is_stream { &buffers.control } else { &buffers.requests }.clone(), account);
         let responses = buffers.responses.clone();
@@ -259,7 +259,7 @@ impl Caller for EtcdCaller {
         if !names_caller(&self.this, &self.origin) {
             return own.clone();
         }
-        let version = self.this.access().version();
+        let version = self.this.access.version();
         let mut named = self.named.lock();
         if let Some((_, client)) =
             named.as_ref().filter(|(at, client)| *at == version && client.namespace_id() == own.namespace_id())
@@ -274,7 +274,7 @@ impl Caller for EtcdCaller {
     }
 
     fn with_token(&self, token: &str, may_be_expired: bool) -> Option<Arc<dyn Caller>> {
-        let policy = self.this.access().policy();
+        let policy = self.this.access.policy();
         let now = Instant::now();
         let mut verified = self.verified.lock();
         let rules_version = policy.rules().head.version;
@@ -293,7 +293,7 @@ impl Caller for EtcdCaller {
 
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
         // Refuse if the access rules are unknown or too old, because authentication may have been enabled since.
-        (self.is_anonymous() && self.this.access().version() != Rules::ASSUMED && self.this.authorizer.check_rules_age().is_ok())
+        (self.is_anonymous() && self.this.access.version() != Rules::ASSUMED && self.this.authorizer.check_rules_age().is_ok())
             .then(|| self.anonymous.get_or_init(|| Arc::new(self.acting(ETCD_ANONYMOUS.map(str::to_owned).to_vec()))).clone())
     }
 
@@ -310,7 +310,7 @@ impl Caller for EtcdCaller {
     }
 
     fn check_certificate(&self, is_api: bool) -> Result<(), String> {
-        let access = self.this.access();
+        let access = &self.this.access;
         let is_required = if self.port.options.any_certificate {
             // Without etcd's authentication, a closed cluster refuses such a call anyway.
             is_api && access.has_logins() && access.is_closed()
@@ -344,7 +344,7 @@ impl Caller for EtcdCaller {
             advertises(Scheme::Http).then_some("https")
         } else {
             // A member with TLS records `https` if its address has no scheme. Up to version 0.1.2, it does so for every address.
-            let may_have_older_members = self.this.access().has_logins() && !self.port.options.follows_etcd();
+            let may_have_older_members = self.this.access.has_logins() && !self.port.options.follows_etcd();
             (advertises(Scheme::Unstated) || may_have_older_members).then_some("http")
         }
     }

@@ -120,7 +120,7 @@ impl Gate {
 
     fn pass_public(&mut self, request: Request<Body>) -> GateFuture {
         let link = super::origin(request.extensions()).link;
-        let Some(stranger) = link.filter(|link| self.this.access().is_closed() && link.admitted.get().is_none()) else {
+        let Some(stranger) = link.filter(|link| self.this.access.is_closed() && link.admitted.get().is_none()) else {
             return Either::Left(self.routes.call(request));
         };
         match stranger.public_calls.clone().try_acquire_owned() {
@@ -137,8 +137,8 @@ impl Gate {
     ) -> GateFuture {
         let this = &self.this;
         let link = origin.link.as_deref();
-        if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access().guard.is_some()) {
-            link.keyless.get_or_init(|| this.access().refusals.lock().note_keyless(&link.host, this.wall_ms()));
+        if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access.guard.is_some()) {
+            link.keyless.get_or_init(|| this.access.refusals.lock().note_keyless(&link.host, this.wall_ms()));
         }
         origin.is_counted = match this.authorizer.authorize_counting(&origin, method, need) {
             Ok(is_counted) => is_counted,

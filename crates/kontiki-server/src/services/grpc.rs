@@ -88,27 +88,27 @@ impl Services {
 
         let pinned =
             PinnedServer::new(KvService::new(local.clone(), client.clone())).max_decoding_message_size(LOG_RECORD_BYTES_MAX);
-        let pinned = Relay::new(Metered::new(pinned, this.buffers()), this.clone(), peers.clone());
+        let pinned = Relay::new(Metered::new(pinned, this.buffers.as_ref()), this.clone(), peers.clone());
         let access = AccessServer::new(AccessService::new(local.clone(), client.clone()));
-        let access = Relay::new(Metered::new(access, this.buffers()), this.clone(), peers.clone());
+        let access = Relay::new(Metered::new(access, this.buffers.as_ref()), this.clone(), peers.clone());
         let partitioning = PartitioningServer::new(PartitioningService::new(local.clone(), client.clone()));
-        let partitioning = Relay::new(Metered::new(partitioning, this.buffers()), this.clone(), peers.clone());
+        let partitioning = Relay::new(Metered::new(partitioning, this.buffers.as_ref()), this.clone(), peers.clone());
 
         let watch =
             WatchServer::new(WatchService::new(local.clone(), client.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let watch = Relay::new(Metered::new(watch, this.buffers()), this.clone(), peers.clone());
+        let watch = Relay::new(Metered::new(watch, this.buffers.as_ref()), this.clone(), peers.clone());
         let leases = LeasesServer::new(LeasesService::new(local.clone(), client.clone()));
-        let leases = Relay::new(Metered::new(leases, this.buffers()), this.clone(), peers.clone());
+        let leases = Relay::new(Metered::new(leases, this.buffers.as_ref()), this.clone(), peers.clone());
         let namespaces = NamespacesServer::new(NamespacesService::new(local.clone(), client.clone()));
-        let namespaces = Relay::new(Metered::new(namespaces, this.buffers()), this.clone(), peers.clone());
+        let namespaces = Relay::new(Metered::new(namespaces, this.buffers.as_ref()), this.clone(), peers.clone());
         let cluster = ClusterServer::new(ClusterService::new(local, client, metrics))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
 
-        let kv = Relay::new(Metered::new(kv, this.buffers()), this.clone(), peers.clone());
-        let cluster = Relay::new(Metered::new(cluster, this.buffers()), this.clone(), peers.clone());
+        let kv = Relay::new(Metered::new(kv, this.buffers.as_ref()), this.clone(), peers.clone());
+        let cluster = Relay::new(Metered::new(cluster, this.buffers.as_ref()), this.clone(), peers.clone());
         let diagnostics = DiagnosticsServer::new(DiagnosticsService(Local::new(this.clone())));
-        let diagnostics = Relay::new(Metered::new(diagnostics, this.buffers()), this.clone(), peers.clone());
+        let diagnostics = Relay::new(Metered::new(diagnostics, this.buffers.as_ref()), this.clone(), peers.clone());
         let peer = PeerServer::new(PeerService::new(this.clone(), peers))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
@@ -127,7 +127,7 @@ impl Services {
             .with(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
             .with(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()));
 
-        let http2 = this.buffers().map_or(Http2::NODE, |buffers| Http2::NODE.within(buffers.window_bytes));
+        let http2 = this.buffers.as_ref().map_or(Http2::NODE, |buffers| Http2::NODE.within(buffers.window_bytes));
         Ok(Self { gate: Gate::new(this, routes), health, http2 })
     }
 
@@ -205,12 +205,12 @@ pub(crate) async fn report_health(this: ThisNode, health: HealthReporter, every:
             }
             told = Some(ready);
         }
-        if this.stopping().is_cancelled() {
+        if this.stopping.is_cancelled() {
             return;
         }
         tokio::select! {
             () = sleep(if ready { 4 * every } else { every }) => {}
-            () = this.stopping().cancelled() => {}
+            () = this.stopping.cancelled() => {}
         }
     }
 }

@@ -78,7 +78,7 @@ impl KvService {
         method: &'static str,
         work: impl Future<Output = Result<T, Status>>,
     ) -> impl Future<Output = Result<T, Status>> {
-        work.inspect(move |result| self.local.this().metrics().grpc(method, result))
+        work.inspect(move |result| self.local.this().metrics.grpc(method, result))
     }
 
     fn counted<T>(
@@ -90,7 +90,7 @@ impl KvService {
     }
 
     fn answerer(&self, route: Route) -> Answerer {
-        Answerer { node: self.local.this().node(), partition: route.partition }
+        Answerer { node: self.local.this().node, partition: route.partition }
     }
 
     async fn read_here(&self, route: Route, (level, read): (ReadLevel, Read), time: Duration) -> Result<ReadReply, Status> {
@@ -113,7 +113,7 @@ impl KvService {
     /// Returns the node's own client with the caller's namespace, timeout and permissions, and an admission slot for a
     /// forwarded call.
     fn forward(&self, space: Space, time: Duration) -> Result<(Client, ForwardPlace), Status> {
-        let place = self.local.this().admission().forward_in(self.local.this().tenants(), space.id()).map_err(failed)?;
+        let place = self.local.this().admission.forward_in(&self.local.this().access.tenants, space.id()).map_err(failed)?;
         let this = self.local.this();
         let origin = self.local.origin();
         let client = self.client.in_namespace(space.id()).with_timeout(time);
@@ -123,7 +123,7 @@ impl KvService {
     /// Reserves memory for a write that is being forwarded. The memory is charged to the write's namespace, so that one namespace
     /// cannot use up the whole pool while its quota delays its writes.
     fn count_forwarded(&self, txn: &Txn) -> Result<Option<Hold>, Status> {
-        let Some(buffers) = self.local.this().buffers() else { return Ok(None) };
+        let Some(buffers) = self.local.this().buffers.as_ref() else { return Ok(None) };
         // Charge for each list item as the `requests` pool does, so that the `requests` pool cannot fill up before the
         // `forwarded` pool.
         let items = txn.write.conditions.len() + txn.write.ops.len() + txn.otherwise.as_ref().map_or(0, Vec::len);
@@ -137,8 +137,8 @@ impl KvService {
         let this = self.local.this();
         let origin = self.local.origin();
         let is_node = origin.link.as_ref().is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }));
-        let may_step = !this.access().is_closed() || (is_node && origin.on_behalf.is_none());
-        Calls::new(body, this.buffers().map(|buffers| (buffers.requests.clone(), origin.account())), may_step)
+        let may_step = !this.access.is_closed() || (is_node && origin.on_behalf.is_none());
+        Calls::new(body, this.buffers.as_ref().map(|buffers| (buffers.requests.clone(), origin.account())), may_step)
     }
 
     /// Sends a write to the right node on the caller's behalf. Returns the branch taken, the reply, and a header with the read
@@ -147,7 +147,7 @@ impl KvService {
         let (client, _place) = self.forward(Space::named(txn.namespace().0), time)?;
         let _counted = self.count_forwarded(&txn)?;
         let seen = client.commit(txn).await.map_err(client_failed)?;
-        let header = header_with_token(self.local.this().node(), &seen.token, seen.age_ms);
+        let header = header_with_token(self.local.this().node, &seen.token, seen.age_ms);
         Ok((seen.value, header))
     }
 
@@ -161,7 +161,7 @@ impl KvService {
     fn scan_all(&self, space: Space, request: v1::ScanRequest, time: Duration) -> Result<Scanned, Status> {
         let options = ScanOptions::from_request(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
-        let node = self.local.this().node();
+        let node = self.local.this().node;
         let pages = client.scan_pages(options).map(move |page| {
             let page = page.map_err(client_failed)?;
             Ok(v1::ScanResponse {
@@ -180,9 +180,9 @@ impl KvService {
         &self,
         pages: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<T, Status>> {
-        let ended = self.local.this().aborting().clone();
+        let ended = self.local.this().aborting.clone();
         let ending = stream::once(async move { ended.is_cancelled().then(|| Err(Status::unavailable("the node is stopping"))) });
-        let until_stopped = pages.take_until(self.local.this().aborting().clone().cancelled_owned());
+        let until_stopped = pages.take_until(self.local.this().aborting.clone().cancelled_owned());
         until_stopped.chain(ending.filter_map(std::future::ready)).boxed()
     }
 
@@ -196,7 +196,7 @@ impl KvService {
     fn changes_all(&self, space: Space, request: v1::ChangesRequest, time: Duration) -> Result<Changed, Status> {
         let options = ChangesOptions::from_request(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
-        let node = self.local.this().node();
+        let node = self.local.this().node;
         let pages = client.changes(options).map(move |page| {
             let page = page.map_err(client_failed)?;
             Ok(v1::ChangesResponse {
@@ -272,7 +272,7 @@ implement!(
                 }
                 let (client, _place) = kv.forward(space, time)?;
                 let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
-                let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));
+                let header = Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
                 Ok(v1::DeleteRangeResponse { header, deleted: seen.value, resume: None })
             })
             .await
@@ -290,7 +290,7 @@ implement!(
                 let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(failed)?;
                 let (client, _place) = kv.forward(space, time)?;
                 let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
-                let header = Some(header_with_token(kv.local.this().node(), &seen.token, seen.age_ms));
+                let header = Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
                 Ok(v1::DeletePrefixResponse { header, deleted: seen.value })
             })
             .await
@@ -373,8 +373,8 @@ implement!(
                 }
                 let (client, _place) = kv.forward(space, time)?;
                 let seen = client.open_session(request.key).await.map_err(client_failed)?;
-                let from = Answerer { node: kv.local.this().node(), partition: seen.value.partition };
-                let header = Some(header_with_token(kv.local.this().node(), &seen.token, 0));
+                let from = Answerer { node: kv.local.this().node, partition: seen.value.partition };
+                let header = Some(header_with_token(kv.local.this().node, &seen.token, 0));
                 Ok(v1::OpenSessionResponse { header, ..convert::open_session_response(from, seen.value) })
             })
             .await

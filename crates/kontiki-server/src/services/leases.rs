@@ -38,7 +38,7 @@ impl LeasesService {
         time: Duration,
         call: impl AsyncFnOnce(Client) -> Result<T, Error>,
     ) -> Result<T, Status> {
-        let _place = local.this().admission().forward().map_err(failed)?;
+        let _place = local.this().admission.forward().map_err(failed)?;
         call(forwarding(&self.client, local).in_namespace(space.id()).with_timeout(time)).await.map_err(client_failed)
     }
 }

@@ -62,7 +62,7 @@ fn client_failed(error: Error) -> Status {
 
 /// Counts the result of a call in the metrics, and returns it as the response.
 fn counted<T>(local: &Local, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
-    local.this().metrics().grpc(method, &result);
+    local.this().metrics.grpc(method, &result);
     result.map(Response::new)
 }
 
@@ -88,7 +88,7 @@ fn space_of(local: &Local, request: &mut (impl Namespaced + Holding)) -> Result<
         (false, 0) => {
             let found = local.this().authorizer.namespace_called(local.origin(), &std::mem::take(name))?;
             *id = found.0;
-            let named_at = local.this().access().policy().namespaces().get(found).map_or(Version::ZERO, |one| one.named_at);
+            let named_at = local.this().access.policy().namespaces().get(found).map_or(Version::ZERO, |one| one.named_at);
             if named_at > Version::ZERO {
                 request.held().into_iter().try_for_each(|held| held.check(named_at))?;
             }
@@ -102,7 +102,7 @@ fn space_of(local: &Local, request: &mut (impl Namespaced + Holding)) -> Result<
 /// Returns whether a forwarded call must identify its original caller. A node with TLS always does so, because the receiver may
 /// already know that the cluster requires authentication, and would otherwise give the call a node's permissions.
 fn names_caller(this: &ThisNode, origin: &Origin) -> bool {
-    !this.access().is_unused() || origin.on_behalf.is_some()
+    !this.access.is_unused() || origin.on_behalf.is_some()
 }
 
 /// Returns the node's client with the permissions of `local`'s caller. The client identifies the caller even where other calls
@@ -115,7 +115,7 @@ fn forwarding(client: &Client, local: &Local) -> Client {
 fn administering(client: &Client, local: &Local, time: Duration) -> Client {
     let this = local.this();
     let client = client.with_timeout(time);
-    let is_named = names_caller(this, local.origin()) || this.level().allows(Level::ACCESS);
+    let is_named = names_caller(this, local.origin()) || this.level.allows(Level::ACCESS);
     if is_named { client.on_behalf(this.authorizer.forwarded(local.origin())) } else { client }
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn only_this_founded_cluster(this: ThisNode) -> impl Fn(&::http::Head
     let check_id = only_this_cluster(this.clone());
     move |metadata| {
         if this.own.is_id_provisional() && metadata.contains_key(CLUSTER_METADATA) {
-            let why = format!("{} does not know its cluster yet: the cluster is being created", this.node());
+            let why = format!("{} does not know its cluster yet: the cluster is being created", this.node);
             return Err(error::to_status(&CallError::unavailable(why)));
         }
         check_id(metadata)

@@ -123,8 +123,8 @@ implement!(
             }
             // Read the age of the access rules before their version, so that the age is also valid for that version.
             let rules_age_ms = self.this.system.rules_age().map(|age| age.as_millis() as u64 + 1);
-            let rules_version = self.this.access().version();
-            let Condition { is_full, is_damaged } = self.this.fitness().own();
+            let rules_version = self.this.access.version();
+            let Condition { is_full, is_damaged } = self.this.fitness.own();
             let unreached_node_ids = self.this.links().unreached().iter().map(|node| node.0).collect();
             Ok(Response::new(v1::PingResponse {
                 fsync_us,
@@ -139,7 +139,7 @@ implement!(
 
         async fn rules(&self, request: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
             // Read the rules before authorizing the caller, so that the returned rules are never newer than those that authorized it.
-            let policy = self.this.access().policy();
+            let policy = self.this.access.policy();
             self.check_node(&request, "Peer/Rules")?;
             let asked = request.into_inner();
             self.check_cluster(&asked.cluster_id)?;
@@ -161,7 +161,7 @@ implement!(
         }
 
         async fn append(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
-            let metrics = self.this.metrics().clone();
+            let metrics = self.this.metrics.clone();
             let count = move |_: &Envelope| metrics.append_message();
             self.serve(request, |groups, messages| groups.receive_stream(messages.inspect(count).boxed()))
         }
@@ -205,7 +205,7 @@ impl PeerService {
         &self,
         answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>> {
-        let token = self.this.stopping().clone();
+        let token = self.this.stopping.clone();
         let until_stopped = answers.take_until(token.clone().cancelled_owned());
         let ending = stream::once(async move { token.is_cancelled().then(|| Err(stopping())) }).filter_map(std::future::ready);
         until_stopped.chain(ending).boxed()
@@ -235,7 +235,7 @@ async fn open(this: &ThisNode, wire: v1::OpenReplicaRequest) -> Result<(), Trans
         return misdelivered(format!("the descriptor gives {} no replica of {partition}", own.node));
     };
     if let Some(held) = this.replicas.get(partition).map(|group| group.replica()).filter(|held| *held != replica) {
-        this.map_copy().suspect(Suspicion::UnknownReplica { partition });
+        this.map.suspect(Suspicion::UnknownReplica { partition });
         return Err(TransportError::Unreachable(format!(
             "replica {held} of {partition} is still here and must be deleted first"
         )));

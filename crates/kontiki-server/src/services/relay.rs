@@ -59,8 +59,8 @@ impl<S> Relay<S> {
 
 /// Forwards a call and returns its response.
 async fn pass_on(this: ThisNode, peers: Arc<Peers>, to: NodeId, mut request: Request<Body>) -> Result<Response<Body>, CallError> {
-    this.standing.check_verified(&this.map_copy().current())?;
-    let _place = this.admission().forward()?;
+    this.standing.check_verified(&this.map.current())?;
+    let _place = this.admission.forward()?;
     request.headers_mut().remove(NODE_METADATA);
     let origin = super::origin(request.extensions());
     if super::names_caller(&this, &origin) {
@@ -68,7 +68,7 @@ async fn pass_on(this: ThisNode, peers: Arc<Peers>, to: NodeId, mut request: Req
         metadata.insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&this.authorizer.forwarded(&origin).encode()));
         *request.headers_mut() = metadata.into_headers();
     }
-    let told = |why: String| format!("{} cannot forward the call to {to}: {why}", this.node());
+    let told = |why: String| format!("{} cannot forward the call to {to}: {why}", this.node);
     let mut node = peers.calls(to).map_err(|error| CallError::unavailable(told(error.to_string())))?;
     let answer = async {
         poll_fn(|cx| node.poll_ready(cx)).await?;
@@ -161,7 +161,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let to = match meant_for(request.headers()) {
             Ok(None) => return self.service.call(request),
-            Ok(Some(node)) if node == self.this.node() => return self.service.call(request),
+            Ok(Some(node)) if node == self.this.node => return self.service.call(request),
             Ok(Some(node)) => node,
             Err(reject) => return async move { Ok(error::to_status(&reject.into()).into_http()) }.boxed(),
         };

@@ -37,7 +37,7 @@ implement!(
         async fn stream(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<Self::StreamStream>, Status> {
             let sources = Sources::new(self.local.called_from(origin(request.extensions())), self.client.clone());
             let result = Ok(Response::new(stream::responses(sources, request.into_inner().boxed())));
-            self.local.this().metrics().grpc("Watch/Stream", &result);
+            self.local.this().metrics.grpc("Watch/Stream", &result);
             result
         }
 
@@ -49,7 +49,7 @@ implement!(
                 convert::partitions_response(&this.authorizer.map_for(&origin, map.into()), &this.replicas.leaders())
             });
             let result = Ok(Response::new(maps.map_err(|error| error::to_status(&error)).boxed()));
-            self.local.this().metrics().grpc("Watch/Partitions", &result);
+            self.local.this().metrics.grpc("Watch/Partitions", &result);
             result
         }
     }

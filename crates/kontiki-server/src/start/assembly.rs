@@ -91,7 +91,7 @@ pub(super) async fn assemble(
         return Err(error);
     }
     upkeep::after_start(this).await;
-    tracing::info!(node = %this.node(), cluster = %this.own.identity().cluster, addr = %node.addr, "the node has started");
+    tracing::info!(node = %this.node, cluster = %this.own.identity().cluster, addr = %node.addr, "the node has started");
     Ok(node)
 }
 
@@ -187,7 +187,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
 fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
     let embedded = |number, endpoint: &Arc<dyn Endpoint>| {
         let options = ClientOptions { seed: Some(env.seed.wrapping_add(number)), ..ClientOptions::default() };
-        Client::embedded(this.node(), endpoint.clone(), env.dial.clone(), options)
+        Client::embedded(this.node, endpoint.clone(), env.dial.clone(), options)
     };
     let local: Arc<dyn Endpoint> = Arc::new(Local::new(this.clone()));
     let internal: Arc<dyn Endpoint> = Arc::new(Local::internal(this.clone()));
@@ -204,8 +204,8 @@ fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
 /// Checks that the options fit the stored cluster, and prompts the replicas to elect leaders. Returns whether the node still has
 /// to open its first replica of the system partition.
 async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, Error> {
-    let has_peers = !this.map_copy().others(this.node()).is_empty();
-    match this.own.identity().check_members(options, &this.map_copy().current()) {
+    let has_peers = !this.map.others(this.node).is_empty();
+    match this.own.identity().check_members(options, &this.map.current()) {
         // The node finds its cluster without the list.
         Err(error) if has_peers => tracing::warn!("{error}"),
         checked => checked?,
@@ -270,19 +270,19 @@ impl Assembled {
         if !sockets.etcd.is_empty() {
             let front =
                 super::etcd::start(&settings.env, options, this, client, settings.more.etcd_snapshots, (sockets.etcd, places))?;
-            self.run([this.loops().spawn("serving etcd's API", front)]);
+            self.run([this.loops.spawn("serving etcd's API", front)]);
         }
 
         if options.network {
-            let services = grpc::Services::new(this.clone(), client.clone(), this.metrics().clone(), links.peers.clone())?;
-            let acceptor = acceptor(this.access().guard.clone(), this, options);
+            let services = grpc::Services::new(this.clone(), client.clone(), this.metrics.clone(), links.peers.clone())?;
+            let acceptor = acceptor(this.access.guard.clone(), this, options);
             let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
-            let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting().clone());
+            let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting.clone());
             this.problems.monitor_port(incoming.limit.clone());
             self.run([
-                this.loops()
+                this.loops
                     .spawn("reporting health over gRPC", grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)),
-                this.loops().spawn_vital("serving gRPC", services.serve(incoming, this.stopping().clone())),
+                this.loops.spawn_vital("serving gRPC", services.serve(incoming, this.stopping.clone())),
             ]);
         }
 

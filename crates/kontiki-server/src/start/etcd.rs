@@ -75,7 +75,7 @@ fn guard(env: &Env, options: &NodeOptions, this: &ThisNode, addrs: Vec<String>) 
 
 /// Lists the port's problems: that it refuses all calls, and that its own certificate, if it has one, needs an operator.
 async fn watch_port(this: ThisNode, front: Front, own_guard: Option<Arc<dyn Guard>>) {
-    let node = this.node();
+    let node = this.node;
     let mut refusals = 0;
     let mut logged = None;
     loop {
@@ -101,13 +101,13 @@ fn expiry(this: &ThisNode, guard: &dyn Guard) -> Option<Problem> {
     let now_ms = this.wall_ms();
     let end_ms = guard.own().expires_ms?;
     let (severity, verb) = if end_ms > now_ms { (Severity::Warning, "expires") } else { (Severity::Critical, "expired") };
-    let summary = format!("the certificate of the etcd port of {} {verb} {}", this.node(), relative_time(end_ms, now_ms));
+    let summary = format!("the certificate of the etcd port of {} {verb} {}", this.node, relative_time(end_ms, now_ms));
     (now_ms >= guard.due_ms()?).then(|| Problem::new(code::CERTIFICATE_EXPIRES, severity, summary, "replace it"))
 }
 
 /// Logs who gets more permissions than the operator may expect.
 fn warn_of_exposure(NodeOptions { etcd, security, .. }: &NodeOptions, this: &ThisNode) {
-    if etcd.is_open && !this.access().has_logins() {
+    if etcd.is_open && !this.access.has_logins() {
         tracing::warn!("--etcd-open lets etcd clients without credentials make every call until `etcdctl auth enable`");
     }
     if etcd.certificates.is_none() && security.certificates.is_some() && security.node_names.is_empty() {
@@ -173,7 +173,7 @@ pub(super) fn start(
     let seed = env.seed.wrapping_add(this.own.incarnation().nonce);
     let settings =
         Settings { namespace, url, version, progress_every: etcd.progress_every, compact_after: etcd.compact_after, seed };
-    let front = Front::new(Arc::new(host), client.clone(), settings, this.stopping().clone());
+    let front = Front::new(Arc::new(host), client.clone(), settings, this.stopping.clone());
     let for_metrics = (listens.len() - for_api) as u64;
     let for_api = for_api as u64;
 
@@ -183,7 +183,7 @@ pub(super) fn start(
         let share = if served.is_monitoring_only { reserved / for_metrics } else { (places - reserved) / for_api };
         let is_tls_only = served.scheme == Scheme::Https;
         let acceptor = acceptor(guard.clone(), this, options).map(|acceptor| Acceptor { is_tls_only, ..acceptor });
-        let connections = Incoming::new(listener, acceptor, share, this.aborting().clone());
+        let connections = Incoming::new(listener, acceptor, share, this.aborting.clone());
         this.problems.monitor_port(connections.limit.clone());
         incoming.push(connections.into_stream().map_ok(move |connection| (connection, served)).boxed());
     }
@@ -192,11 +192,11 @@ pub(super) fn start(
     let own_guard = guard.filter(|_| options.etcd.certificates.is_some());
     Ok(async move {
         let mut tasks = JoinSet::new();
-        tasks.spawn(this.loops().watched("maintaining the etcd namespace", front.clone().run()));
-        let watching = this.stopping().clone().run_until_cancelled_owned(watch_port(this.clone(), front.clone(), own_guard));
-        tasks.spawn(this.loops().watched("watching etcd's ports", async move { watching.await.unwrap_or_default() }));
+        tasks.spawn(this.loops.watched("maintaining the etcd namespace", front.clone().run()));
+        let watching = this.stopping.clone().run_until_cancelled_owned(watch_port(this.clone(), front.clone(), own_guard));
+        tasks.spawn(this.loops.watched("watching etcd's ports", async move { watching.await.unwrap_or_default() }));
 
-        let mut incoming = std::pin::pin!(incoming.take_until(this.stopping().cancelled()));
+        let mut incoming = std::pin::pin!(incoming.take_until(this.stopping.cancelled()));
         while let Some(Ok((connection, served))) = incoming.next().await {
             let caller = Arc::new(EtcdCaller::new(this.clone(), connection.connect_info(), port.clone(), served));
             let front = front.clone();

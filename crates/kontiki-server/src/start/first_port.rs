@@ -41,12 +41,12 @@ impl FirstPort {
     pub(super) async fn detect(this: &ThisNode, settings: &Settings, member: &Member) -> Result<Self, Error> {
         let options = &settings.options;
         let has_port = options.network || !options.etcd.listens().is_empty();
-        let has_others = !member.last_members.is_empty() || this.map_copy().current().nodes.len() > 1;
+        let has_others = !member.last_members.is_empty() || this.map.current().nodes.len() > 1;
         if has_others || member.identity.joined || member.identity.members.len() > 1 {
             return Ok(Self::No);
         }
 
-        let may_close = has_port && options.security.has_credentials() && !this.access().is_closed();
+        let may_close = has_port && options.security.has_credentials() && !this.access.is_closed();
         let dir = member.dir.clone();
         let had_port = match settings.env.blocking(move || small_file::read(dir.as_ref(), PORTS_FILE, "it is rewritten")).await? {
             Ok(had_port) => had_port,
@@ -90,7 +90,7 @@ impl FirstPort {
 
 /// Returns whether the map has a real address for any node.
 async fn has_address(this: &ThisNode) -> bool {
-    let mut map = this.map_copy().current();
+    let mut map = this.map.current();
     if let Some(system) = this.replicas.get(PartitionId::SYSTEM) {
         // After a crash, the newest map may be only in the log.
         let replayed = async {

@@ -76,7 +76,7 @@ impl Loops<'_> {
         exposed: Option<String>,
     ) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, links: Links { peers, changes, .. } } = *self;
-        let loops = this.loops();
+        let loops = &this.loops;
         let env = &settings.env;
         let options = &settings.options;
         let dir = &member.dir;
@@ -127,7 +127,7 @@ impl Loops<'_> {
     pub(super) fn of_the_cluster(&self, opens_system: bool) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, links } = *self;
         let options = &settings.options;
-        let loops = this.loops();
+        let loops = &this.loops;
         let own = Arc::new(Local::new(this.clone()));
         let dirs = &settings.env.data_dirs;
         let spreads_leaders = settings.more.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());

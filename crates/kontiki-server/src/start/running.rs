@@ -263,14 +263,14 @@ struct Unstopped {
 impl Unstopped {
     /// Keeps this guard alive in the node's runtime until the node stops.
     async fn stay(self) {
-        self.this.stopping().cancelled().await;
+        self.this.stopping.cancelled().await;
     }
 }
 
 impl Drop for Unstopped {
     fn drop(&mut self) {
-        if !self.this.stopping().is_cancelled() {
-            self.this.stopping().cancel();
+        if !self.this.stopping.is_cancelled() {
+            self.this.stopping.cancel();
             self.aborting.cancel();
             release(&self.this);
         }
@@ -290,7 +290,7 @@ impl Running {
         let stopping = runtime.spawn(async move {
             let _until_it_has_ended = leaving;
             let _ = timeout(self.this.network.allow(HAND_OVER_TIMEOUT, 6), self.hand_over()).await;
-            self.this.stopping().cancel();
+            self.this.stopping.cancel();
             let _ = timeout(self.this.network.allow(FINISH_TIMEOUT, 2), self.idle()).await;
             // Do not flush if the data directory was deleted, moved or replaced. Another directory with the same file names may
             // have taken its place.
@@ -305,7 +305,7 @@ impl Running {
 
     /// Stops the node immediately, in the background. The handle completes when the directory has been released.
     pub(crate) fn abandon(self) -> JoinHandle<()> {
-        self.this.stopping().cancel();
+        self.this.stopping.cancel();
         self.aborting.cancel();
         let leaving = ending::begin();
         self.runtime.clone().spawn(async move {
@@ -318,13 +318,13 @@ impl Running {
     /// because each takes an election.
     async fn hand_over(&self) {
         let led = self.this.replicas.all().into_iter().filter(Group::is_leader);
-        let transfers = led.zip(0..).map(|(group, turn)| hand_over(self.this.node(), group, turn));
+        let transfers = led.zip(0..).map(|(group, turn)| hand_over(self.this.node, group, turn));
         join_all(transfers).await;
     }
 
     /// Waits until all admitted calls have finished, and all loops and services have stopped.
     async fn idle(&self) {
-        while !self.this.admission().is_idle() || self.tasks.iter().any(|task| !task.is_finished()) {
+        while !self.this.admission.is_idle() || self.tasks.iter().any(|task| !task.is_finished()) {
             sleep(POLL_EVERY).await;
         }
     }

@@ -64,8 +64,8 @@ pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode, options: 
     let clock = this.clone();
     let mut told = options.node_addrs();
     told.push(this.own.info().addr);
-    let members = Box::new(move || [of.map_copy().others(of.node()), told.clone()].concat());
-    Some(Acceptor { access: Some(this.access().clone()), ..Acceptor::new(guard?, members, Arc::new(move || clock.wall_ms())) })
+    let members = Box::new(move || [of.map.others(of.node), told.clone()].concat());
+    Some(Acceptor { access: Some(this.access.clone()), ..Acceptor::new(guard?, members, Arc::new(move || clock.wall_ms())) })
 }
 
 async fn listen(env: &Env, option: &str, address: &str) -> Result<(Box<dyn Listener>, String), Error> {

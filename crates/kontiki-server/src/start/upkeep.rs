@@ -33,8 +33,8 @@ pub(super) async fn before_stop(this: &ThisNode) {
 
 async fn in_time(this: &ThisNode, upkeep: impl Future<Output = ()>) {
     let has_sound_disk =
-        this.replicas.groups().is_some_and(|groups| !groups.is_disk_stalled(this.node()) && groups.damage().is_none());
+        this.replicas.groups().is_some_and(|groups| !groups.is_disk_stalled(this.node) && groups.damage().is_none());
     if has_sound_disk && this.standing.fault().is_none() && timeout(UPKEEP_TIMEOUT, upkeep).await.is_err() {
-        tracing::debug!(node = %this.node(), "some upkeep is left for later");
+        tracing::debug!(node = %this.node, "some upkeep is left for later");
     }
 }

@@ -54,13 +54,13 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
                     return this.standing.exclude(if finds_itself { Cause::StartsAgain } else { Cause::Lost }, why);
                 }
             }
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
             () = sleep(POLL_EVERY) => {}
         }
 
-        let map = this.map_copy().current();
+        let map = this.map.current();
         this.own.adopt_start_if_alone(&map);
-        let known = map.node(this.node()).map_or(Incarnation::UNKNOWN, |known| known.incarnation);
+        let known = map.node(this.node).map_or(Incarnation::UNKNOWN, |known| known.incarnation);
         let due = due(written, known, this.own.is_older_copy_of(known), written_at.elapsed());
         if !is_registered && known.nonce == written.nonce {
             let of = dir.clone();
@@ -84,7 +84,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
             }
             Ok(Ok(Some(Ok(Incarnation::UNKNOWN)))) => {
                 written = Incarnation::UNKNOWN;
-                tracing::warn!(node = %this.node(), "the start count is reset: every later start of this directory is refused");
+                tracing::warn!(node = %this.node, "the start count is reset: every later start of this directory is refused");
             }
             Ok(Ok(Some(Ok(now)))) => {
                 written = now;
@@ -109,7 +109,7 @@ async fn begin_again(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> 
         Ok(()) => Some(format!(
             "data directory {} is new, but the cluster knows {} with another disk: start this node again, and it joins as a new one",
             dir.path().display(),
-            this.node()
+            this.node
         )),
         Err(error) => {
             tracing::warn!(%error, "this directory cannot be reset for a new node");

@@ -43,6 +43,6 @@ async fn read_size(this: &ThisNode, range: KeyRange, precision: Precision) -> Re
     let engine =
         this.replicas.engine().ok_or_else(|| Fault::io("measuring a key range", std::io::ErrorKind::Interrupted.into()))?;
     let seed = this.wall_ms();
-    let stopping = this.stopping().clone();
+    let stopping = this.stopping.clone();
     this.disk.blocking(move || size::measure(engine.as_ref(), &range, precision, seed, &|| stopping.is_cancelled())).await?
 }

@@ -33,8 +33,8 @@ pub(crate) fn now(this: &ThisNode) -> NodeStatus {
         fault: this.standing.fault_or_hang(),
         fsync_us: groups.map_or(0, |groups| groups.log_stats().fsync_us),
         round_trips_us: round_trips_us(this),
-        known_level: this.level().known(),
-        cluster_level: this.level().now(),
+        known_level: this.level.known(),
+        cluster_level: this.level.now(),
         earlier_starts: this.own.earlier_starts(),
         access: this.authorizer.access_status(),
         replicas: this.system.last_read().map_or(0, |held| held.replicas),
@@ -44,7 +44,7 @@ pub(crate) fn now(this: &ThisNode) -> NodeStatus {
 /// Returns the average round trips. A link whose probes fail counts like one that loses its pings, so that placement drivers
 /// of every release keep leaders away from it.
 fn round_trips_us(this: &ThisNode) -> BTreeMap<NodeId, u64> {
-    let mut trips = this.round_trips().all();
+    let mut trips = this.round_trips.all();
     let defective = this.links().defective();
     for (_, took_us) in trips.iter_mut().filter(|(peer, _)| defective.contains(peer)) {
         *took_us = REQUEST_TIMEOUT.as_micros() as u64;
@@ -56,21 +56,21 @@ fn round_trips_us(this: &ThisNode) -> BTreeMap<NodeId, u64> {
 pub(crate) fn metrics_text(this: &ThisNode, form: Form) -> String {
     let status = now(this);
     let groups = this.replicas.groups();
-    let peers_up = this.round_trips().answered();
+    let peers_up = this.round_trips.answered();
     let leader =
-        |group: &Group| group.leader().filter(|leader| *leader != this.node() || group.has_led_within(this.replicas.led_within));
+        |group: &Group| group.leader().filter(|leader| *leader != this.node || group.has_led_within(this.replicas.led_within));
 
     let working = this.replicas.all().into_iter().filter(|group| group.fault().is_none());
     let replication = this.system.last_read().map(|held| held.replication).unwrap_or_default();
     let observed = Observed {
-        node: this.node(),
-        map: &this.map_copy().current(),
+        node: this.node,
+        map: &this.map.current(),
         replication: &replication,
         reachable: peers_up.iter().filter(|(_, is_up)| **is_up).map(|(peer, _)| *peer).collect(),
         leaders: working.map(|group| (group.partition(), leader(&group))).collect(),
     };
 
-    let capacity = *this.meters().capacity.lock();
+    let capacity = *this.meters.capacity.lock();
     let fsyncs = groups.as_deref().map(Groups::fsync_histogram);
     let health = HealthMetrics {
         status,
@@ -79,8 +79,8 @@ pub(crate) fn metrics_text(this: &ThisNode, form: Form) -> String {
         capacity,
         certificate_due_ms: this.access.certificate_due_ms(),
         problems: this.problems.scrape().unwrap_or_else(|| own_problems(this).problems),
-        tasks: this.feeds().runtime.metrics().num_alive_tasks(),
+        tasks: this.feeds.runtime.metrics().num_alive_tasks(),
         fsyncs,
     };
-    this.metrics().text(health, groups.as_deref(), this.wall_ms(), form)
+    this.metrics.text(health, groups.as_deref(), this.wall_ms(), form)
 }

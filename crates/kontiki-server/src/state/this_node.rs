@@ -21,7 +21,6 @@ use crate::state::metrics::Metrics;
 use crate::state::repartitioning::Repartitioning;
 use crate::state::round_trips::RoundTrips;
 use crate::state::slow_calls::SlowCalls;
-use crate::state::tenants::Tenants;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
 use crate::state::{Access, Authorizer, Disk, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing, SystemPartition};
@@ -88,114 +87,13 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
-    /// This node's id.
-    pub(crate) fn node(&self) -> NodeId {
-        self.node
-    }
-
-    /// The node's background loops.
-    pub(crate) fn loops(&self) -> &Loops {
-        &self.loops
-    }
-
-    /// The node's transaction state.
-    pub(crate) fn transactions(&self) -> &Transactions {
-        &self.transactions
-    }
-
-    /// The watched replicas.
-    pub(crate) fn feeds(&self) -> &Feeds {
-        &self.feeds
-    }
-
     /// The wall clock, in ms since the Unix epoch.
     pub(crate) fn wall_ms(&self) -> u64 {
         (self.wall_ms)()
     }
 
-    /// The state for the placement of leaders.
-    pub(crate) fn leader_placement(&self) -> &Leaders {
-        &self.leaders
-    }
-
-    /// The state of the splits and merges that this node drives.
-    pub(crate) fn repartitioning(&self) -> &Repartitioning {
-        &self.repartitioning
-    }
-
-    /// The load meters of the partitions that this node leads.
-    pub(crate) fn meters(&self) -> &Meters {
-        &self.meters
-    }
-
-    /// The node's slow calls.
-    pub(crate) fn slow_calls(&self) -> &SlowCalls {
-        &self.slow_calls
-    }
-
-    /// The round-trip times to the other nodes.
-    pub(crate) fn round_trips(&self) -> &RoundTrips {
-        &self.round_trips
-    }
-
-    /// The cluster level, which determines the features that may be used.
-    pub(crate) fn level(&self) -> &ClusterLevel {
-        &self.level
-    }
-
-    /// The node's copy of the map.
-    pub(crate) fn map_copy(&self) -> &Arc<MapCopy> {
-        &self.map
-    }
-
-    /// The node's TLS layer and its copy of the access rules.
-    pub(crate) fn access(&self) -> &Arc<Access> {
-        &self.access
-    }
-
-    /// The namespaces' quotas, and their usage of this node.
-    #[inline]
-    pub(crate) fn tenants(&self) -> &Tenants {
-        &self.access().tenants
-    }
-
-    /// The namespaces' sizes, and their usage on other nodes.
-    pub(crate) fn usage(&self) -> &UsageBook {
-        &self.usage
-    }
-
-    /// Which nodes should lead nothing.
-    pub(crate) fn fitness(&self) -> &Fitness {
-        &self.fitness
-    }
-
     /// The state of the links to the other members.
     pub(crate) fn links(&self) -> MutexGuard<'_, PeerLinks> {
         self.links.lock()
-    }
-
-    /// Admission control.
-    pub(crate) fn admission(&self) -> &Admission {
-        &self.admission
-    }
-
-    /// The memory pools for requests and responses, if the node has a memory budget.
-    pub(crate) fn buffers(&self) -> Option<&Arc<Buffers>> {
-        self.buffers.as_ref()
-    }
-
-    /// The node's metrics.
-    pub(crate) fn metrics(&self) -> &Metrics {
-        &self.metrics
-    }
-
-    /// Set when the node begins to stop.
-    pub(crate) fn stopping(&self) -> &CancellationToken {
-        &self.stopping
-    }
-
-    /// Set when the stopping node aborts its remaining work.
-    pub(crate) fn aborting(&self) -> &CancellationToken {
-        &self.aborting
     }
 }

@@ -76,7 +76,7 @@ pub(crate) async fn commit(
         return answer(this, earlier).await;
     }
 
-    let run = this.aborting().clone().run_until_cancelled_owned(Box::pin(coordinator.run()));
+    let run = this.aborting.clone().run_until_cancelled_owned(Box::pin(coordinator.run()));
     // The coordinator has its own span, because it resolves the locks after the call has ended.
     tokio::spawn(tracing::debug_span!(target: TRACE_TARGET, "coordinate").in_scope(|| inherit(run)));
     answer(this, phases).await
@@ -92,7 +92,7 @@ async fn answer(this: &ThisNode, mut phases: watch::Receiver<Phase>) -> CommitRe
             Phase::Deciding => waiting(Stage::Decide, phases.changed()).await,
             Phase::Answered(result) => return result,
         };
-        changed.map_err(|_| CallError::ambiguous(format!("{} was stopped meanwhile", this.node())))?;
+        changed.map_err(|_| CallError::ambiguous(format!("{} was stopped meanwhile", this.node)))?;
     }
 }
 
@@ -185,14 +185,14 @@ struct Preparing<'n>(&'n ThisNode, TxnId);
 
 impl<'n> Preparing<'n> {
     fn begin(this: &'n ThisNode, id: TxnId) -> Self {
-        this.transactions().preparing.lock().push(id);
+        this.transactions.preparing.lock().push(id);
         Self(this, id)
     }
 }
 
 impl Drop for Preparing<'_> {
     fn drop(&mut self) {
-        let mut preparing = self.0.transactions().preparing.lock();
+        let mut preparing = self.0.transactions.preparing.lock();
         if let Some(at) = preparing.iter().position(|id| *id == self.1) {
             preparing.swap_remove(at);
         }
@@ -216,7 +216,7 @@ impl Coordinator {
     /// Makes attempts until one has a result, answers the caller, and releases the locks. After an error, the caller has no answer yet.
     async fn coordinate(&mut self) -> Result<(), CallError> {
         let this = self.this.clone();
-        let _admitted = this.admission().write(self.txn.size_bytes().max(ADMITTED_BYTES_MIN))?;
+        let _admitted = this.admission.write(self.txn.size_bytes().max(ADMITTED_BYTES_MIN))?;
         self.wait_for_turn().await?;
 
         let mut claim = None;
@@ -240,7 +240,7 @@ impl Coordinator {
                     Err(CallError::ambiguous("the anchor has answered the commit as a call of a pinned namespace"))
                 }
                 Outcome::Aborted(attempt) => {
-                    this.metrics().txn().aborts.inc();
+                    this.metrics.txn().aborts.inc();
                     // The network may have become slow during the attempt.
                     self.enter_queue();
                     if self.queued.is_some() {
@@ -272,7 +272,7 @@ impl Coordinator {
             };
 
             // The decision is durable, so the caller need not wait until the participants have released their locks.
-            this.metrics().txn().commits.inc_by(answer.is_ok().into());
+            this.metrics.txn().commits.inc_by(answer.is_ok().into());
             self.phase.send_replace(Phase::Answered(answer));
             drop((claim, contention));
             self.resolve(decision, &ranges).await;
@@ -286,7 +286,7 @@ impl Coordinator {
             return None;
         }
 
-        let entered = self.this.transactions().queue.enter(QueuedCommit {
+        let entered = self.this.transactions.queue.enter(QueuedCommit {
             id: TxnId { attempt: 0, ..self.id },
             expected: self.expected.clone(),
             keys: self.txn.ops().map(Op::span).filter(|span| !self.home_range.contains_range(span)).collect(),
@@ -302,7 +302,7 @@ impl Coordinator {
 
     /// Waits for the conflicting commits that are ahead in the queue. The timeout begins afterwards.
     async fn wait_for_turn(&mut self) -> Result<(), CallError> {
-        let queue = &self.this.transactions().queue;
+        let queue = &self.this.transactions.queue;
         let Some(queued) = self.queued.as_ref().filter(|queued| queue.blocker_of(queued).is_some()) else { return Ok(()) };
 
         self.phase.send_replace(Phase::Blocked(self.home));
@@ -331,8 +331,8 @@ impl Coordinator {
     /// Runs one attempt. After an error, the attempt's outcome is unknown, and any locks are left to the transaction resolvers.
     async fn attempt(&mut self) -> Result<Ended, CallError> {
         let steps = Steps::of(&self.this, self.within + LOCK_TIMEOUT)?;
-        let checks_leases = self.this.level().allows(Level::HARDENING);
-        let is_page = self.txn.deletes_a_page() && self.this.level().allows(Level::CATCH_UP);
+        let checks_leases = self.this.level.allows(Level::HARDENING);
+        let is_page = self.txn.deletes_a_page() && self.this.level.allows(Level::CATCH_UP);
 
         // Divide the transaction among the partitions. The anchor's part is not prepared: it travels with the commit.
         let (map, (home, mut parts, mut leases)) = steps
@@ -461,7 +461,7 @@ impl Coordinator {
     async fn resolve(&self, decision: Option<Decision>, ranges: &[KeyRange]) {
         let Ok(steps) = Steps::of(&self.this, self.this.network.allow(LOCK_TIMEOUT, 2)) else { return };
         if steps.resolve(self.id, decision, ranges).await.is_ok() && decision.is_some() {
-            self.this.transactions().resolved.lock().insert(self.id);
+            self.this.transactions.resolved.lock().insert(self.id);
         }
     }
 }

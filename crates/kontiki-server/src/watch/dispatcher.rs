@@ -27,12 +27,12 @@ pub(super) fn subscribe(
     range_epoch: u64,
     asked: &Subscription,
 ) -> (Arc<Feed>, Arc<SharedSubscription>) {
-    let mut all = this.feeds().all.lock();
+    let mut all = this.feeds.all.lock();
     if let Some(feed) = all.get(&group.partition()).filter(|feed| feed.range_epoch == range_epoch && !feed.has_ended()) {
         return (feed.clone(), feed.subscribe(asked));
     }
     let reader = group.reader();
-    reader.keep_tail(this.feeds().event_buffer_bytes / (all.len() + 1));
+    reader.keep_tail(this.feeds.event_buffer_bytes / (all.len() + 1));
     // Start at version zero, because the dispatcher must first check that the replica has this range epoch.
     let feed = Arc::new(Feed::new(reader.clone(), range_epoch, Version::ZERO));
     all.insert(group.partition(), feed.clone());
@@ -42,7 +42,7 @@ pub(super) fn subscribe(
     }
     let subscription = feed.subscribe(asked);
     drop(all);
-    this.feeds().runtime.spawn(this.loops().watched("dispatching watch events", dispatcher.run()));
+    this.feeds.runtime.spawn(this.loops.watched("dispatching watch events", dispatcher.run()));
     (feed, subscription)
 }
 
@@ -73,7 +73,7 @@ impl Dispatcher {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         applied.mark_changed();
         self.move_clock();
-        let stopping = self.this.stopping().clone();
+        let stopping = self.this.stopping.clone();
         let mut stopped = std::pin::pin!(stopping.cancelled());
         loop {
             let ticks = tokio::select! {
@@ -117,15 +117,15 @@ impl Dispatcher {
 
     /// Does the periodic work of a tick. Returns whether the feed continues.
     fn on_tick(&mut self) -> bool {
-        let all = self.this.feeds().all.lock();
+        let all = self.this.feeds.all.lock();
         if self.feed.idle_for() >= IDLE_TIMEOUT {
             // End the feed under the lock, so that no new watch subscribes to it.
             self.feed.end(CallError::unavailable("nothing has watched the replica for a while"));
             return false;
         }
-        self.feed.reader.keep_tail(self.this.feeds().event_buffer_bytes / all.len().max(1));
+        self.feed.reader.keep_tail(self.this.feeds.event_buffer_bytes / all.len().max(1));
         if all.keys().next() == Some(&self.group.partition()) {
-            self.this.metrics().watch().look(all.values().map(|feed| &feed.reader));
+            self.this.metrics.watch().look(all.values().map(|feed| &feed.reader));
         }
         drop(all);
         self.move_clock();
@@ -138,7 +138,7 @@ impl Dispatcher {
         let clock = self.feed.reader.clock();
         let descriptor = self.group.descriptor();
         let now = Instant::now();
-        let every = self.this.feeds().retention / MOVES_PER_RETENTION;
+        let every = self.this.feeds.retention / MOVES_PER_RETENTION;
         let is_due = match self.moved {
             None => Duration::from_millis(self.this.wall_ms().saturating_sub(clock.ms())) >= every,
             Some((before, since)) if before == clock && now - since < every => return,
@@ -160,7 +160,7 @@ impl Dispatcher {
 
     /// Returns the first internal key in `range` that can be written, that is, whose namespace is not deleted.
     fn first_key_in_use(&self, range: &KeyRange) -> Option<Bytes> {
-        let policy = self.this.access().policy();
+        let policy = self.this.access.policy();
         let first = policy.namespaces().within(range).find(|namespace| namespace.gone_at_ms.is_none())?;
         Some(range.intersect(&KeyRange::namespace(first.id)).start)
     }
@@ -170,12 +170,12 @@ impl Dispatcher {
 impl Drop for Dispatcher {
     fn drop(&mut self) {
         let partition = self.group.partition();
-        let mut all = self.this.feeds().all.lock();
-        self.feed.end(CallError::unavailable(format!("the replica of {partition} on {} has stopped", self.this.node())));
+        let mut all = self.this.feeds.all.lock();
+        self.feed.end(CallError::unavailable(format!("the replica of {partition} on {} has stopped", self.this.node)));
         if all.get(&partition).is_none_or(|feed| Arc::ptr_eq(feed, &self.feed)) {
             all.remove(&partition);
             self.feed.reader.keep_tail(0);
-            self.this.metrics().watch().look(all.values().map(|feed| &feed.reader));
+            self.this.metrics.watch().look(all.values().map(|feed| &feed.reader));
         }
     }
 }

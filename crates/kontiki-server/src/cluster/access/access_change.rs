@@ -39,10 +39,10 @@ const RECENT_MAX: usize = 256;
 /// contains the change.
 pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChange, after: u64) -> Result<u64, CallError> {
     change.check()?;
-    this.level().check(change.grants().iter().map(Grant::level).max().unwrap_or(Level::ACCESS))?;
-    let _one_at_a_time = this.access().changing.lock().await;
+    this.level.check(change.grants().iter().map(Grant::level).max().unwrap_or(Level::ACCESS))?;
+    let _one_at_a_time = this.access.changing.lock().await;
     let system = newest(this).await?;
-    let policy = Arc::clone(&this.access().policy());
+    let policy = Arc::clone(&this.access.policy());
     this.authorizer.authorize(origin, "Access/Change", Need::Change(change))?;
 
     let table = policy.namespaces();
@@ -87,7 +87,7 @@ pub(crate) async fn change_namespace(
 pub(crate) async fn release_reservation(this: &ThisNode, origin: &Origin, reserved: &Namespace) -> Result<u64, CallError> {
     let delete = NamespaceChange::Delete { name: reserved.name.clone(), now: true };
     let is_unchanged = |table: &Namespaces| table.named(&reserved.name) == Some(reserved);
-    change_namespace_if(this, origin, &delete, this.access().version(), is_unchanged).await
+    change_namespace_if(this, origin, &delete, this.access.version(), is_unchanged).await
 }
 
 /// Makes the change only if `is_expected` returns true for the namespace table that it would be applied to.
@@ -100,14 +100,14 @@ async fn change_namespace_if(
 ) -> Result<u64, CallError> {
     change.check()?;
     let is_replacement = matches!(change, NamespaceChange::Replace { .. });
-    this.level().check(if is_replacement { Level::HARDENING } else { Level::NAMESPACES })?;
+    this.level.check(if is_replacement { Level::HARDENING } else { Level::NAMESPACES })?;
     if change.limits_total_bytes() {
-        this.level().check(Level::ETCD_LIMITS)?;
+        this.level.check(Level::ETCD_LIMITS)?;
     }
 
-    let _one_at_a_time = this.access().changing.lock().await;
+    let _one_at_a_time = this.access.changing.lock().await;
     let system = newest(this).await?;
-    let policy = Arc::clone(&this.access().policy());
+    let policy = Arc::clone(&this.access.policy());
     this.authorizer.authorize(origin, "Namespaces/Change", Need::Admin)?;
     let mut table = policy.namespaces().clone();
 
@@ -123,7 +123,7 @@ async fn change_namespace_if(
 
     let id = change.apply(&mut table, this.wall_ms())?;
     let mut ops = Vec::new();
-    if this.level().allows(Level::CATCH_UP) {
+    if this.level.allows(Level::CATCH_UP) {
         let is_pinned = table.get(id).is_some_and(Namespace::is_reserved)
             || this.system.read(&system).await?.map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
         if change.limits_total_bytes() && !is_pinned {
@@ -154,7 +154,7 @@ async fn change_namespace_if(
                 return Err(Reject::invalid(why).into());
             }
             next.pass_on(before.id, id);
-        } else if is_pinned(before.id) && !before.is_reserved() && this.level().allows(Level::HARDENING) {
+        } else if is_pinned(before.id) && !before.is_reserved() && this.level.allows(Level::HARDENING) {
             next.note_freed_names(this, &system, before).await?;
         }
     }
@@ -238,7 +238,7 @@ impl Next {
         self.conditions.push(head_is(before));
         self.ops.push(put_head(&self.rules.head));
         audit::write(this, system, (&this.authorizer.caller_name(origin), &self.text), self.conditions, self.ops).await?;
-        this.access().adopt(Policy::with_logins(self.rules, self.table, self.logins));
+        this.access.adopt(Policy::with_logins(self.rules, self.table, self.logins));
         Ok(before.version + 1)
     }
 }
@@ -272,7 +272,7 @@ async fn check_members(this: &ThisNode, map: &PartitionMap, force: bool, if_sile
 /// voter.
 pub(crate) async fn revoke_keys(this: &ThisNode, keys: &BTreeMap<Fingerprint, NodeId>) -> Result<(), CallError> {
     let system = newest(this).await?;
-    let before = this.access().policy().rules().head.clone();
+    let before = this.access.policy().rules().head.clone();
     let mut head = RulesHead { version: before.version + 1, ..before.clone() };
     head.revoked.extend(keys);
     write(&system, vec![head_is(&before)], vec![put_head(&head)]).await
@@ -282,10 +282,10 @@ pub(crate) async fn revoke_keys(this: &ThisNode, keys: &BTreeMap<Fingerprint, No
 pub(crate) async fn register_keys(this: &ThisNode, system: &Group, statuses: &Statuses) {
     let used = statuses.iter().filter_map(|(node, status)| Some((node.id, status.as_ref().ok()?.access.certificate_key?)));
     let used: Vec<_> = used.collect();
-    if used.is_empty() || !this.level().allows(Level::ACCESS) {
+    if used.is_empty() || !this.level.allows(Level::ACCESS) {
         return;
     }
-    let before = this.access().policy().rules().head.clone();
+    let before = this.access.policy().rules().head.clone();
     let mut head = before.clone();
     used.into_iter().for_each(|(node, key)| head.bind(node, key));
 

@@ -34,7 +34,7 @@ const POLL_EVERY: Duration = Duration::from_secs(5);
 
 /// Processes the response to a ping that was sent at `since`.
 pub(crate) fn hear(this: &ThisNode, from: NodeId, answer: &v1::PingResponse, since: Instant) {
-    let access = this.access();
+    let access = &this.access;
     if answer.rules_version == Rules::UNWRITTEN && access.version() == Rules::ASSUMED {
         access.adopt(Policy::new(Rules::empty(Rules::UNWRITTEN, Mode::Open)));
     }
@@ -57,7 +57,7 @@ pub(crate) fn hear(this: &ThisNode, from: NodeId, answer: &v1::PingResponse, sin
 pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>, exposed: Option<String>) {
     let all =
         async { tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), log_mode(&this, exposed), warn(&this)) };
-    this.stopping().run_until_cancelled(all).await;
+    this.stopping.run_until_cancelled(all).await;
 }
 
 /// Reloads the rules when the system partition changes. `reconcile` does so too, but may be blocked on a disk.
@@ -65,7 +65,7 @@ async fn follow(this: &ThisNode) {
     let mut changes = this.system.changes();
     while changes.changed().await.is_ok() {
         if let Some(system) =
-            this.replicas.get(PartitionId::SYSTEM).filter(|_| !this.access().is_unused() || this.tenants().is_used())
+            this.replicas.get(PartitionId::SYSTEM).filter(|_| !this.access.is_unused() || this.access.tenants.is_used())
         {
             // An unreadable replica is reported elsewhere, and pings still trigger a fetch of the rules.
             let _ = this.system.read(&system).await;
@@ -80,13 +80,13 @@ async fn fetch(this: &ThisNode, peers: &Peers) {
     let mut answers = FuturesUnordered::new();
     let mut reasons = std::pin::pin!(futures::stream::repeat(()).then(|()| async {
         sleep(FETCH_PAUSE).await;
-        this.access().behind.notified().await;
+        this.access.behind.notified().await;
     }));
     loop {
         tokio::select! {
             _ = reasons.next() => {
-                for node in this.map_copy().current().nodes.iter().filter(|node| node.state.is_member()) {
-                    if node.id != this.node() && !asked.contains(&node.id) {
+                for node in this.map.current().nodes.iter().filter(|node| node.state.is_member()) {
+                    if node.id != this.node && !asked.contains(&node.id) {
                         asked.push(node.id);
                         answers.push(fetch_from(this, peers, node.id));
                     }
@@ -98,11 +98,11 @@ async fn fetch(this: &ThisNode, peers: &Peers) {
 }
 
 async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
-    match peers.rules(this.own.identity(), node, this.access().version(), FETCH_TIMEOUT).await {
+    match peers.rules(this.own.identity(), node, this.access.version(), FETCH_TIMEOUT).await {
         Ok(bytes) if bytes.is_empty() => {}
         // Decode inline, not on the blocking pool, because a revocation must not wait for a disk.
         Ok(bytes) => match Policy::decode(&bytes) {
-            Ok(policy) => this.access().adopt(policy),
+            Ok(policy) => this.access.adopt(policy),
             Err(error) => tracing::warn!(%node, %error, "the access rules of a member cannot be read"),
         },
         Err(error) => tracing::debug!(%node, %error, "a member could not be asked for its access rules"),
@@ -111,7 +111,7 @@ async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
 }
 
 async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
-    let access = this.access();
+    let access = &this.access;
     let mut has_failed = false;
     let mut adopted = access.adopted.subscribe();
     while adopted.wait_for(|version| *version > *access.kept.borrow()).await.is_ok() && !this.standing.is_lost() {
@@ -134,12 +134,12 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
 }
 
 async fn log_mode(this: &ThisNode, exposed: Option<String>) {
-    let mut adopted = this.access().adopted.subscribe();
+    let mut adopted = this.access.adopted.subscribe();
     let mut logged = None;
     loop {
-        let is_closed = this.access().is_closed();
-        let is_protected = this.access().is_protected();
-        let remedy = if this.access().guard.is_some() { "" } else { "give all nodes a secret or certificates, then " };
+        let is_closed = this.access.is_closed();
+        let is_protected = this.access.is_protected();
+        let remedy = if this.access.guard.is_some() { "" } else { "give all nodes a secret or certificates, then " };
         match &exposed {
             _ if logged == Some((is_closed, is_protected)) => {}
             _ if is_closed => tracing::info!("the node is closed: callers need a key"),
@@ -150,7 +150,7 @@ async fn log_mode(this: &ThisNode, exposed: Option<String>) {
                 addr,
                 "the node is open to the network: every caller may do everything; {remedy}run `kontiki access close`"
             ),
-            None if this.access().guard.is_some() => {
+            None if this.access.guard.is_some() => {
                 tracing::warn!("the node speaks TLS, but is open until `kontiki access close`")
             }
             None => tracing::info!("the node is open: it has no secret or certificates, and every caller may do everything"),
@@ -167,10 +167,10 @@ async fn log_mode(this: &ThisNode, exposed: Option<String>) {
 /// the expiry.
 async fn warn(this: &ThisNode) {
     let mut logged = None;
-    while this.access().guard.is_some() {
-        let warning = this.access().own().warning;
+    while this.access.guard.is_some() {
+        let warning = this.access.own().warning;
         if let Some(warning) = warning.as_ref().filter(|_| warning != logged) {
-            tracing::warn!(node = %this.node(), "{warning}");
+            tracing::warn!(node = %this.node, "{warning}");
         }
         logged = warning;
         sleep(POLL_EVERY).await;

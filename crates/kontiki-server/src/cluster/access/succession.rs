@@ -83,10 +83,10 @@ pub(crate) fn due(this: &ThisNode, group: &Group) -> Option<Version> {
 /// enough.
 #[inline]
 pub(crate) fn lacking(this: &ThisNode, group: &Group) -> Option<Version> {
-    if !this.tenants().is_used() {
+    if !this.access.tenants.is_used() {
         return None;
     }
-    let policy = this.access().policy();
+    let policy = this.access.policy();
     let is_here = |id| {
         let own = group.descriptor();
         own.clock == ClockKind::Hybrid && own.range.overlaps(&KeyRange::namespace(id))

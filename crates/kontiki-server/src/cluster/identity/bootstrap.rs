@@ -90,15 +90,14 @@ impl Plan {
 /// `opens` is true if this directory has never had a replica of the system partition.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens: bool) {
     // A member that is not a voter of the system partition only waits to learn the cluster's id.
-    let system =
-        plan.system().filter(|system| opens && (system.replica_on(this.node()).is_some() || this.own.is_id_provisional()));
+    let system = plan.system().filter(|system| opens && (system.replica_on(this.node).is_some() || this.own.is_id_provisional()));
     let mut nodes: Vec<_> =
         plan.members.iter().map(|(id, addr)| NodeInfo { id: *id, addr: addr.clone(), ..NodeInfo::default() }).collect();
     if let Some(system) = system {
         let voters: Vec<_> = system.replicas.iter().map(|replica| replica.node).collect();
         let known = tokio::select! {
             known = founding::is_to_begin(&this, &dir, &plan.members, &voters, plan.is_list_plain) => known,
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         };
         let Some(known) = known else { return };
         nodes.iter_mut().for_each(|node| {
@@ -111,12 +110,12 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
             tokio::select! {
                 // The failure has been recorded, and may be transient.
                 () = sleep(OPEN_RETRY_AFTER) => {}
-                () = this.stopping().cancelled() => return,
+                () = this.stopping.cancelled() => return,
             }
         }
     }
 
-    if let Some(own) = nodes.iter_mut().find(|node| node.id == this.node()) {
+    if let Some(own) = nodes.iter_mut().find(|node| node.id == this.node) {
         *own = NodeInfo { addr: std::mem::take(&mut own.addr), ..this.own.info() };
     }
     found_cluster(&this, &plan, &nodes).await;
@@ -130,20 +129,20 @@ async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo]) {
         // A single node elects itself at once, so it need not lose a whole pause below.
         let _ = tokio::time::timeout(RETRY_EVERY, leadership.wait_for(Option::is_some)).await;
     }
-    let mut map = this.map_copy().subscribe();
+    let mut map = this.map.subscribe();
     while map.borrow_and_update().partitions.is_empty() {
         // Look the replica up each time, because it is reopened if a disk fault stops it.
         if let Some(system) = this.replicas.get(PartitionId::SYSTEM).filter(Group::is_leader) {
             match write_first_map(this, &system, plan, nodes).await {
-                Ok(()) => tracing::debug!(node = %this.node(), "the cluster has a map"),
-                Err(error) => tracing::info!(node = %this.node(), %error, "the first map is not written yet"),
+                Ok(()) => tracing::debug!(node = %this.node, "the cluster has a map"),
+                Err(error) => tracing::info!(node = %this.node, %error, "the first map is not written yet"),
             }
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
             // Check leadership again and retry a failed write. After a successful write, the map arrives by itself.
             () = sleep(RETRY_EVERY) => {}
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
     }
 }
@@ -161,18 +160,18 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
     ops.extend(plan.partitions().iter().map(put_descriptor));
     ops.extend(nodes.iter().map(put_node));
-    if this.level().known() >= Level::FEW_PARTITIONS && !plan.inherits_split_keys {
+    if this.level.known() >= Level::FEW_PARTITIONS && !plan.inherits_split_keys {
         ops.extend(merging_by_default(&plan.split_keys));
     }
 
-    let is_closed = this.access().guard.is_some() && this.level().known() >= Level::ACCESS;
+    let is_closed = this.access.guard.is_some() && this.level.known() >= Level::ACCESS;
     if is_closed {
         ops.push(system::access::put_head(&Rules::empty(Rules::UNWRITTEN + 1, Mode::Closed).head));
     }
 
-    if nodes.len() == 1 && this.level().known() > Level::FIRST {
+    if nodes.len() == 1 && this.level.known() > Level::FIRST {
         // There is no other node whose supported cluster level has to be checked.
-        ops.push(level::put(this.level().known()));
+        ops.push(level::put(this.level.known()));
     } else if is_closed {
         // The members of a cluster that requires authentication use TLS. TLS was introduced with this cluster level, so they all
         // support the level.

@@ -58,9 +58,9 @@ pub(crate) async fn is_to_begin(
     voters: &[NodeId],
     is_list_plain: bool,
 ) -> Option<BTreeMap<NodeId, NodeInfo>> {
-    let others: Vec<_> = members.iter().filter(|(id, _)| *id != this.node()).collect();
+    let others: Vec<_> = members.iter().filter(|(id, _)| *id != this.node).collect();
     let mut own = Applicant {
-        id: this.node(),
+        id: this.node,
         cluster_name: this.own.identity().cluster_name.clone(),
         members: members.to_vec(),
         voters: voters.to_vec(),
@@ -73,7 +73,7 @@ pub(crate) async fn is_to_begin(
     let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, &report_sender)).collect();
     let first_voter = voters.iter().min().copied();
     let mut founding = Founding { this, dir, first_voter, answers: Vec::new(), peers: BTreeMap::new(), keeps_derived_id: false };
-    let mut map = this.map_copy().subscribe();
+    let mut map = this.map.subscribe();
     let until = Instant::now() + SILENT_FOR;
     let found = loop {
         if !map.borrow_and_update().partitions.is_empty() {
@@ -153,7 +153,7 @@ impl Founding<'_> {
         }
         if stage == Stage::HasMap {
             if status.cluster == this.own.identity().cluster {
-                this.map_copy().hear(&map);
+                this.map.hear(&map);
             }
         } else if status.node.id == asked {
             let has_decided = stage == Stage::HasEntries || (stage == Stage::Opened && self.first_voter == Some(asked));
@@ -168,12 +168,12 @@ impl Founding<'_> {
         let this = self.this;
         if !this.own.is_id_provisional() {
             // If a map has been received from another member, it is about to be published, so keep waiting.
-            return this.map_copy().heard().borrow().partitions.is_empty();
+            return this.map.heard().borrow().partitions.is_empty();
         }
-        if self.first_voter != Some(this.node()) {
+        if self.first_voter != Some(this.node) {
             return self.keeps_derived_id;
         }
-        let mut levels = self.peers.values().map(|status| status.known_level).chain([this.level().known()]);
+        let mut levels = self.peers.values().map(|status| status.known_level).chain([this.level.known()]);
         if levels.any(|known| known < Level::HARDENING) {
             return true;
         }

@@ -20,12 +20,12 @@ pub(crate) async fn run(this: ThisNode, clients: [Client; 2]) {
     tokio::select! {
         () = this.standing.rejected() => clients.iter().for_each(Client::forget_map),
         () = verify(&this) => {}
-        () = this.stopping().cancelled() => {}
+        () = this.stopping.cancelled() => {}
     }
 }
 
 async fn verify(this: &ThisNode) {
-    let mut maps = this.map_copy().subscribe();
+    let mut maps = this.map.subscribe();
     let mut retries = 0_u32;
     loop {
         let map = maps.borrow_and_update().clone();
@@ -53,7 +53,7 @@ async fn probe(this: &ThisNode, addr: &str) {
         this.standing.exclude(Cause::Rejected, format!(
             "{} already runs at {addr}, so this data directory is a copy, or was replaced by one; stop this process, or start it \
              with an empty directory; {SNAPSHOT_RECIPES}",
-            this.node()
+            this.node
         ));
     }
     this.standing.note(Event::Probed { addr: addr.to_owned(), leads_here });

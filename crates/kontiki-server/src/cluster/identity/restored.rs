@@ -80,11 +80,11 @@ pub(crate) async fn invite(this: ThisNode, members: Vec<(NodeId, String)>, own: 
             sleep(RETRY_AFTER).await;
         }
     };
-    this.stopping().run_until_cancelled(invited).await;
+    this.stopping.run_until_cancelled(invited).await;
 }
 
 async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeId) -> Result<(), CallError> {
-    let map = this.map_copy().current();
+    let map = this.map.current();
     let seen = match &map.nodes[..] {
         [] => return Err(CallError::unavailable("the map is not known yet")),
         [seen] => seen,
@@ -108,7 +108,7 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
     }
 
     let system = leading(this, PartitionId::SYSTEM)?;
-    let reserved = reserved(members, own, this.node());
+    let reserved = reserved(members, own, this.node);
     let absent = reserved.iter().map(|node| node.id).chain([map.next_node()]);
     let conditions = absent.map(|id| Condition::Absent { key: system::node_key(id) }).chain([node_is(seen)]).collect();
 
@@ -116,7 +116,7 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
     let moved = NodeInfo { addr: this.own.info().addr, ..seen.clone() };
     let ops = reserved.iter().chain([&moved]).map(put_node).collect();
     let change = format!("reserve node numbers for the members at {}", others(members, own).join(", "));
-    audit::write(this, &system, (&this.node().to_string(), &change), conditions, ops).await
+    audit::write(this, &system, (&this.node.to_string(), &change), conditions, ops).await
 }
 
 /// Returns the node entries to reserve for `members`. The restored node's actual id is `restored`, and its id in the options is

@@ -33,7 +33,7 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
     let watching = async {
         while !this.standing.is_excluded() {
             look(&this, &configured).await;
-            let map = this.map_copy().current();
+            let map = this.map.current();
             let is_complete = map.nodes.iter().all(|node| node.store.is_some() || !node.state.is_member());
             sleep(if is_complete { ASK_EVERY } else { ASK_SOON }).await;
         }
@@ -46,13 +46,13 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
         }
         this.problems.note("reverted", None);
     };
-    this.stopping().run_until_cancelled(futures::future::join(watching, watching_copies)).await;
+    this.stopping.run_until_cancelled(futures::future::join(watching, watching_copies)).await;
 }
 
 async fn look(this: &ThisNode, configured: &[String]) {
-    let map = this.map_copy().current();
-    let pinged = this.round_trips().answered();
-    let members = || map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
+    let map = this.map.current();
+    let pinged = this.round_trips.answered();
+    let members = || map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node);
     let proven: Vec<_> = members().filter(|node| pinged.get(&node.id) == Some(&true)).map(|node| node.addr.clone()).collect();
     let doubtful: BTreeSet<_> =
         members().map(|node| &node.addr).chain(configured).filter(|addr| !proven.contains(addr)).cloned().collect();
@@ -107,7 +107,7 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
         format!("this node has created an empty cluster while the member at {} was silent, which has an older one", rival.addr);
 
     // The release that a lower limit keeps a rollback open for does not know the file READMITTED.
-    if this.level().known() < Level::MEMBERSHIP {
+    if this.level.known() < Level::MEMBERSHIP {
         return this.standing.exclude(
             Cause::Lost,
             format!("{why}; mount its volume, or empty the data directory of this node and start it again"),
@@ -125,7 +125,7 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
         );
     }
 
-    let node = this.node();
+    let node = this.node;
     let store = this.own.identity().store;
     let members = vec![rival.addr.clone()];
     let next = Readmitted { node, store, cluster: rival.cluster, cluster_name: rival.cluster_name.clone(), members };

@@ -167,12 +167,12 @@ async fn evict(this: &ThisNode, system: &Group, known: &PartitionMap) -> Result<
     can_remove(&view, old.id, false).map_err(|refusal| refused(this, &view, &refusal))?;
 
     let mut ops = vec![put_node(&NodeInfo { state: NodeState::Gone, ..old.clone() })];
-    if old.state == NodeState::Active && this.level().allows(Level::MEMBERSHIP) {
+    if old.state == NodeState::Active && this.level.allows(Level::MEMBERSHIP) {
         ops.push(set_readmitted(old.id, true));
     }
 
     let change = format!("remove the silent and empty node {}, because the cluster has {NODES_MAX} nodes", old.id);
-    audit::write(this, system, (&this.node().to_string(), &change), vec![node_is(old)], ops).await?;
+    audit::write(this, system, (&this.node.to_string(), &change), vec![node_is(old)], ops).await?;
     Ok(true)
 }
 
@@ -269,7 +269,7 @@ fn in_its_place(old: &NodeInfo, but: &dyn std::fmt::Display) -> String {
 
 /// Returns a node's status, if it responds at the address and with the store id that the map lists for it.
 pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatus> {
-    if node.id == this.node() {
+    if node.id == this.node {
         return Some(status::now(this));
     }
     probe(this, node).await
@@ -289,7 +289,7 @@ async fn change_replicas(
     remove: &[ReplicaId],
 ) -> Result<(), CallError> {
     let descriptor = group.descriptor();
-    let known = this.map_copy().current();
+    let known = this.map.current();
     if conf != 0 && descriptor.epoch.conf != conf {
         let partition = descriptor.id;
         let now = descriptor.epoch.conf;
@@ -406,7 +406,7 @@ async fn set_state(
 
     // Revoke the node's certificate keys, even if it has already been decommissioned or replaced.
     if state == NodeState::Lost {
-        let mut head = this.access().policy().rules().head.clone();
+        let mut head = this.access.policy().rules().head.clone();
         conditions.push(head_is(&head));
         if head.revoke(node, |other| known.node(other).is_some_and(|other| other.state.is_member())) {
             head.version += 1;

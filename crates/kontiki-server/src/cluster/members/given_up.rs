@@ -19,7 +19,7 @@ use crate::state::this_node::ThisNode;
 /// If a partition has one replica, and only keys of permanently deleted namespaces, returns the node of that replica.
 pub(crate) fn sole_holder(this: &ThisNode, descriptor: &Descriptor) -> Option<NodeId> {
     let [sole] = descriptor.replicas[..] else { return None };
-    this.access().policy().namespaces().gone().any(|gone| gone.contains_range(&descriptor.range)).then_some(sole.node)
+    this.access.policy().namespaces().gone().any(|gone| gone.contains_range(&descriptor.range)).then_some(sole.node)
 }
 
 /// Leaves out the partitions that are given up, so that they keep no node from being removed.
@@ -36,7 +36,7 @@ pub(crate) fn explain(this: &ThisNode, view: &View, refusal: &Refusal) -> String
 
     let sole = |one: &Descriptor| if let [sole] = one.replicas[..] { Some(sole.node) } else { None };
     let Some(holder) = view.map.get(*partition).and_then(sole) else { return refusal.to_string() };
-    let policy = this.access().policy();
+    let policy = this.access.policy();
     let held = || view.map.partitions.iter().filter(|one| sole(one) == Some(holder));
     let lost = held().flat_map(|one| policy.namespaces().within(&one.range)).map(|one| (one.id, one.name.as_str()));
     let lost: std::collections::BTreeMap<_, _> = lost.collect();
@@ -73,12 +73,12 @@ pub(crate) async fn begin_again(this: &ThisNode, system: &Group, view: &View) ->
         if view.leaders.contains_key(&old.id) || sole_holder(this, old).is_none_or(is_member) {
             continue;
         }
-        let replicas = vec![Replica { id: old.next_replica, node: this.node(), role: Role::Voter }];
+        let replicas = vec![Replica { id: old.next_replica, node: this.node, role: Role::Voter }];
         let mut new = Descriptor { replicas, next_replica: ReplicaId(old.next_replica.0 + 1), ..old.clone() };
         // The lost replica may have begun one change that the map does not show.
         new.epoch.conf += 2;
         let change = format!("replace the lost partition {} of deleted namespaces with an empty one", old.id);
-        audit::write(this, system, (&this.node().to_string(), &change), vec![descriptor_is(old)], vec![put_descriptor(&new)])
+        audit::write(this, system, (&this.node.to_string(), &change), vec![descriptor_is(old)], vec![put_descriptor(&new)])
             .await?;
     }
     Ok(())

@@ -49,12 +49,12 @@ pub(crate) async fn run(this: &ThisNode, client: &Client, within: Duration) -> R
 
 impl Leave<'_> {
     async fn until_gone(&mut self) -> Result<(), Error> {
-        let node = self.this.node();
+        let node = self.this.node;
         loop {
-            let map = self.this.map_copy().current();
+            let map = self.this.map.current();
             match map.node(node).map(|own| own.state) {
                 Some(NodeState::Gone) => {
-                    self.record(Departure::Completed { members: self.this.map_copy().others(node) }).await;
+                    self.record(Departure::Completed { members: self.this.map.others(node) }).await;
                     return Ok(());
                 }
                 Some(NodeState::Lost) => return Ok(()),
@@ -76,8 +76,8 @@ impl Leave<'_> {
     }
 
     fn check_running(&self) -> Result<(), Error> {
-        let node = self.this.node();
-        if self.this.stopping().is_cancelled() {
+        let node = self.this.node;
+        if self.this.stopping.is_cancelled() {
             return Err(Error::new(ErrorKind::Stopped, format!("{node} was stopped before it had left; start it again first")));
         }
         if self.this.standing.is_excluded() {
@@ -89,7 +89,7 @@ impl Leave<'_> {
 
     /// Asks the cluster once, and logs the outcome if it is new.
     async fn request(&mut self, map: &PartitionMap) {
-        let node = self.this.node();
+        let node = self.this.node;
         // A process on a copy of the data directory must not decommission the original.
         let obstacle = match self.this.standing.check_verified(map) {
             Ok(()) => self.client.decommission(node).await.err().map(|error| error.to_string()),
@@ -124,9 +124,9 @@ impl Leave<'_> {
     }
 
     fn timed_out(&self, within: Duration) -> Error {
-        let node = self.this.node();
+        let node = self.this.node;
         let why = self.obstacle.clone().unwrap_or_else(|| {
-            let map = self.this.map_copy().current();
+            let map = self.this.map.current();
             let held = map.partitions.iter().filter(|partition| partition.replica_on(node).is_some()).count();
             format!("its decommission goes on (replicas still to move: {held}); allow more time")
         });

@@ -46,14 +46,14 @@ pub(crate) fn open(dir: &dyn DataDir, known: Level) -> Result<Level, Error> {
 
 /// Activates each level that the cluster reaches. Runs until the node stops.
 pub(crate) async fn follow(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
-    let mut map = this.map_copy().subscribe();
+    let mut map = this.map.subscribe();
     loop {
         let reached = map.borrow_and_update().level;
-        let is_used = reached <= this.level().now() || begin(&this, &env, &dir, reached).await;
+        let is_used = reached <= this.level.now() || begin(&this, &env, &dir, reached).await;
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
             () = sleep(RETRY_AFTER), if !is_used => {}
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
     }
 }
@@ -66,8 +66,8 @@ async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level)
         return true;
     }
 
-    let node = this.node();
-    let known = this.level().known();
+    let node = this.node;
+    let known = this.level.known();
     if level > known {
         this.standing.exclude(Cause::NoMember, format!(
             "the cluster is at level {level}, and this program ({}) knows only {known}: {node} no longer takes part; start a newer version, with the same data \
@@ -80,7 +80,7 @@ async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level)
     let closing = dir.clone();
     match env.blocking(move || small_file::raise(closing.as_ref(), IDENTITY_FILE, level)).await {
         Ok(Ok(())) => {
-            this.level().raise(level);
+            this.level.raise(level);
             tracing::info!(%node, %level, "the cluster has reached a new level: older programs cannot take part any more");
             true
         }

@@ -41,7 +41,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Records the readmission of the former member at `addr`. This node must lead the system partition.
 pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Result<(), CallError> {
-    this.level().check(Level::MEMBERSHIP)?;
+    this.level.check(Level::MEMBERSHIP)?;
     let system = system_write::newest(this).await?;
     this.authorizer.authorize(origin, "Cluster/Readmit", Need::Admin)?;
     let held = this.system.read(&system).await?;
@@ -142,17 +142,17 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, rejoins: bool) {
             sleep(ASK_EVERY).await;
         }
     };
-    this.stopping().run_until_cancelled(waiting).await;
+    this.stopping.run_until_cancelled(waiting).await;
 }
 
 async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<(), String> {
-    let map = this.map_copy().current();
-    let node = this.node();
+    let map = this.map.current();
+    let node = this.node;
     let identity = this.own.identity();
     let addr = this.own.info().addr;
     let is_former = map.node(node).is_some_and(|own| !own.state.is_member());
     // A Kontiki version that does not support the cluster's level could not join.
-    if !is_former || !(Level::MEMBERSHIP..=this.level().known()).contains(&map.level) {
+    if !is_former || !(Level::MEMBERSHIP..=this.level.known()).contains(&map.level) {
         return Ok(());
     }
 
@@ -163,7 +163,7 @@ async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<
         return Ok(());
     }
 
-    let readmitted = Readmitted::of(identity, this.map_copy().others(node));
+    let readmitted = Readmitted::of(identity, this.map.others(node));
     let event = if has_left { "has left" } else { "was readmitted" };
     let dir = dir.clone();
     match this.disk.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {

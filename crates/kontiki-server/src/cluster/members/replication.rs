@@ -41,17 +41,17 @@ pub(crate) async fn factors(this: &ThisNode, map: &PartitionMap) -> Option<Repli
 
 /// Says how each partition on this node gets two other replicas.
 pub(crate) async fn way_to_three_replicas(this: &ThisNode) -> String {
-    let map = this.map_copy().current();
+    let map = this.map.current();
     let Some(now) = factors(this, &map).await else {
         return "`kontiki replicas` shows which numbers to raise".to_owned();
     };
 
     let raised = Replication::new(REPAIRABLE, now.namespaces.clone());
-    let own = map.partitions.iter().filter(|one| one.replica_on(this.node()).is_some());
+    let own = map.partitions.iter().filter(|one| one.replica_on(this.node).is_some());
     let (inheriting, others): (Vec<_>, Vec<_>) =
         own.filter(|one| now.of_partition(one) < REPAIRABLE).partition(|one| raised.of_partition(one) >= REPAIRABLE);
 
-    let policy = this.access().policy();
+    let policy = this.access.policy();
     let namespaces: BTreeSet<_> =
         others.iter().flat_map(|one| policy.namespaces().within(&one.range)).map(|one| one.id).collect();
     match status::commands_to_set_replicas(this, REPAIRABLE, !inheriting.is_empty(), namespaces) {
@@ -74,12 +74,12 @@ pub(crate) async fn set(
     replicas: Option<u32>,
 ) -> Result<(), CallError> {
     replicas.map_or(Ok(()), check_factor)?;
-    this.level().check(Level::MEMBERSHIP)?;
+    this.level.check(Level::MEMBERSHIP)?;
 
     // The lock and the condition on the rules keep the namespace from being removed or replaced meanwhile.
-    let _one_at_a_time = this.access().changing.lock().await;
+    let _one_at_a_time = this.access.changing.lock().await;
     let system = system_write::newest(this).await?;
-    let policy = Arc::clone(&this.access().policy());
+    let policy = Arc::clone(&this.access.policy());
     this.authorizer.authorize(origin, "Cluster/SetReplicas", Need::Admin)?;
 
     let held = this.system.read(&system).await?;

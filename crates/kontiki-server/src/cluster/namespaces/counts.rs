@@ -27,7 +27,7 @@ const WAIT_MAX: Duration = Duration::from_millis(350);
 const INLINE_EFFORT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 fn last_count(this: &ThisNode, piece: &Piece) -> Option<Estimate> {
-    this.usage().counts.lock().get(&piece.name).cloned()
+    this.usage.counts.lock().get(&piece.name).cloned()
 }
 
 fn is_due(this: &ThisNode, piece: &Piece) -> bool {
@@ -38,10 +38,10 @@ fn is_due(this: &ThisNode, piece: &Piece) -> bool {
 pub(super) async fn follow(this: &ThisNode) {
     let mut rested_at = BTreeMap::<NamespaceId, Instant>::new();
     loop {
-        this.usage().count.notified().await;
+        this.usage.count.notified().await;
         let began = Instant::now();
         rested_at.retain(|_, at| *at > began);
-        let mut wanted = this.usage().wanted.lock().clone();
+        let mut wanted = this.usage.wanted.lock().clone();
         wanted.retain(|id, _| rested_at.get(id).is_none_or(|at| *at <= began + REST_OWED_MAX));
 
         for piece in pieces(this) {
@@ -50,7 +50,7 @@ pub(super) async fn follow(this: &ThisNode) {
                 *rested_at.entry(piece.name.2).or_insert(began) += Duration::from_nanos(effort_ns * REST_TIMES);
             }
         }
-        this.usage().counted.notify_waiters();
+        this.usage.counted.notify_waiters();
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
     let asked: BTreeSet<_> = namespaces.iter().collect();
     let mut pieces = pieces(this);
     pieces.retain(|piece| asked.contains(&piece.name.2));
-    this.usage().wanted.lock().extend(pieces.iter().map(|piece| (piece.name.2, began)));
+    this.usage.wanted.lock().extend(pieces.iter().map(|piece| (piece.name.2, began)));
 
     let is_cheap = |last: Estimate| last.size.precision == Precision::Exact && last.size.effort_bytes <= INLINE_EFFORT_BYTES_MAX;
     for piece in &pieces {
@@ -73,8 +73,8 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
     let is_awaited = |piece: &Piece| is_due(this, piece) && last_count(this, piece).is_none_or(|count| count.at < began);
     for _ in 0..2 {
         if pieces.iter().any(is_awaited) {
-            let counted = this.usage().counted.notified();
-            this.usage().count.notify_one();
+            let counted = this.usage.counted.notified();
+            this.usage.count.notify_one();
             let _ = timeout_at(began + WAIT_MAX, counted).await;
         }
     }
@@ -87,7 +87,7 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
 /// Adds up the counts of each namespace, and marks the incomplete sums.
 fn sums(this: &ThisNode) -> Usages {
     // An election that ends meanwhile must show in one of the two steps, so look for elections first.
-    let policy = this.access().policy();
+    let policy = this.access.policy();
     let mut incomplete = BTreeSet::new();
     for group in this.replicas.all().iter().filter(|group| group.leader().is_none()) {
         incomplete.extend(policy.namespaces().within(&group.descriptor().range).map(|namespace| namespace.id));
@@ -104,7 +104,7 @@ fn sums(this: &ThisNode) -> Usages {
     }
 
     forget_all_but(this, &pieces);
-    incomplete.extend(this.usage().handed_over.lock().keys());
+    incomplete.extend(this.usage.handed_over.lock().keys());
     for id in incomplete {
         sums.entry(id).or_default().load_us = INCOMPLETE;
     }

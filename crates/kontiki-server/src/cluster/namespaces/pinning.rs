@@ -26,13 +26,13 @@ use crate::state::this_node::ThisNode;
 /// Creates a pinned namespace unless it exists. Returns the version of the rules that contains it. With `only_once`,
 /// creation is refused if a pinned namespace had the name before.
 pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once: bool) -> Result<u64, CallError> {
-    this.level().check(if only_once { Level::HARDENING } else { Level::PINNED })?;
+    this.level.check(if only_once { Level::HARDENING } else { Level::PINNED })?;
     this.authorizer.authorize(origin, "Namespaces/Change", Need::Admin)?;
 
-    let _one_at_a_time = this.repartitioning().pinning.lock().await;
+    let _one_at_a_time = this.repartitioning.pinning.lock().await;
     let system = newest(this).await?;
-    let change = async |change| change_namespace(this, origin, &change, this.access().version()).await;
-    let known = || this.access().policy().namespaces().named(name).cloned();
+    let change = async |change| change_namespace(this, origin, &change, this.access.version()).await;
+    let known = || this.access.policy().namespaces().named(name).cloned();
     if known().is_none() {
         if only_once && former_pinned_names(this, &system).await?.iter().any(|former| former == name) {
             return Err(NamespaceChange::freed_name(name).into());
@@ -60,7 +60,7 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once:
         let why = format!("the namespace {name} exists and is not pinned; rename it, or choose another name (--etcd-namespace)");
         return Err(Reject::invalid(why).into());
     }
-    Ok(this.access().version())
+    Ok(this.access.version())
 }
 
 /// Drops all compacted history, one log entry at a time. If leadership is lost meanwhile, the next compaction drops the

@@ -50,7 +50,7 @@ pub(super) async fn run_once(this: &ThisNode) {
 /// Returns the ranges of a partition whose namespaces are gone.
 fn gone_in(this: &ThisNode, group: &Group) -> Vec<KeyRange> {
     let own = group.descriptor();
-    let policy = this.access().policy();
+    let policy = this.access.policy();
     policy.namespaces().gone().map(|keys| keys.intersect(&own.range)).filter(|keys| !keys.is_empty()).collect()
 }
 
@@ -103,7 +103,7 @@ async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -
             break;
         }
 
-        this.level().check(Level::HARDENING)?;
+        this.level.check(Level::HARDENING)?;
         if !own.contains_range(range) {
             return Err(CallError::unavailable("the partition was split meanwhile"));
         }

@@ -21,7 +21,7 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
 }
 
 fn problems(this: &ThisNode) -> Vec<Problem> {
-    let policy = this.access().policy();
+    let policy = this.access.policy();
     let totals = total::led(this);
     let mut problems = Vec::new();
     for namespace in policy.namespaces().all().filter(|one| one.gone_at_ms.is_none()) {
@@ -33,14 +33,14 @@ fn problems(this: &ThisNode) -> Vec<Problem> {
             problems.push(Problem::new(code::QUOTA_REACHED, severity, summary, remedy));
         };
 
-        if this.tenants().full(namespace.id).is_some() {
+        if this.access.tenants.full(namespace.id).is_some() {
             add(Severity::Critical, format!("{} bytes", quotas.bytes), "delete keys", "--bytes SIZE");
         }
         if totals.get(&namespace.id).is_some_and(|usage| usage.total_bytes >= quotas.total_bytes) {
             let quota = format!("{} bytes with history", quotas.total_bytes);
             add(Severity::Critical, quota, "run `etcdctl compact REVISION`", "--total-bytes SIZE");
         }
-        if this.tenants().blocked_s(namespace.id) >= BLOCKED_S_MIN {
+        if this.access.tenants.blocked_s(namespace.id) >= BLOCKED_S_MIN {
             add(Severity::Warning, format!("{} writes a second in advance", quotas.writes), "wait", "--writes N");
         }
     }

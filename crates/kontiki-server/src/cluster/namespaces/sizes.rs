@@ -41,7 +41,7 @@ pub(super) struct Piece {
 }
 
 pub(super) fn pieces(this: &ThisNode) -> Vec<Piece> {
-    let policy = this.access().policy();
+    let policy = this.access.policy();
     let mut pieces = Vec::new();
     for group in this.replicas.all().into_iter().filter(Group::is_leader) {
         let own = group.descriptor();
@@ -57,13 +57,13 @@ pub(super) fn pieces(this: &ThisNode) -> Vec<Piece> {
 
 impl Piece {
     pub(super) fn last(&self, this: &ThisNode) -> Option<Estimate> {
-        this.usage().estimates.lock().get(&self.name).cloned()
+        this.usage.estimates.lock().get(&self.name).cloned()
     }
 
     /// Returns whether the size may have changed since a measurement.
     pub(super) fn has_changed(&self, this: &ThisNode, since: Option<Estimate>) -> bool {
         since.is_none_or(|last| {
-            let is_written = this.tenants().written_at(self.name.2).is_some_and(|at| at + APPLIED_WITHIN > last.at);
+            let is_written = this.access.tenants.written_at(self.name.2).is_some_and(|at| at + APPLIED_WITHIN > last.at);
             last.clock != self.group.reader().clock() && (is_written || last.at.elapsed() >= EXPIRY_SHOWS_AFTER)
         })
     }
@@ -87,8 +87,8 @@ impl Piece {
 
     /// Stores a result. Measurements overlap, so a later one may have been stored already.
     fn record(&self, this: &ThisNode, new: Estimate) {
-        let is_wanted = this.usage().wanted.lock().contains_key(&self.name.2);
-        let mut counts = this.usage().counts.lock();
+        let is_wanted = this.usage.wanted.lock().contains_key(&self.name.2);
+        let mut counts = this.usage.counts.lock();
         if counts.get(&self.name).is_none_or(|known| known.at <= new.at) {
             if new.size.precision == Precision::Exact {
                 counts.insert(self.name, new.clone());
@@ -98,7 +98,7 @@ impl Piece {
         }
         drop(counts);
 
-        let mut estimates = this.usage().estimates.lock();
+        let mut estimates = this.usage.estimates.lock();
         let combined = match estimates.remove(&self.name) {
             Some(known) if known.at > new.at => Estimate { size: known.size.after(&new.size), ..known },
             Some(known) => Estimate { size: new.size.after(&known.size), ..new },
@@ -111,11 +111,11 @@ impl Piece {
 /// Drops the sizes of the pieces that this node no longer leads, and notes the namespaces whose counts this affects.
 pub(super) fn forget_all_but(this: &ThisNode, led: &[Piece]) {
     let led: BTreeSet<_> = led.iter().map(|piece| piece.name).collect();
-    this.usage().estimates.lock().retain(|name, _| led.contains(name));
+    this.usage.estimates.lock().retain(|name, _| led.contains(name));
 
-    let mut handed_over = this.usage().handed_over.lock();
+    let mut handed_over = this.usage.handed_over.lock();
     handed_over.retain(|_, at| at.elapsed() < HAND_OVER_TIME);
-    let mut counts = this.usage().counts.lock();
+    let mut counts = this.usage.counts.lock();
     handed_over.extend(counts.keys().filter(|name| !led.contains(name)).map(|name| (name.2, Instant::now())));
     counts.retain(|name, _| led.contains(name));
 }
@@ -126,7 +126,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         sleep(tick / 2).await;
         let mut due = pieces(this);
         forget_all_but(this, &due);
-        this.usage().wanted.lock().retain(|_, asked| asked.elapsed() < WANTED_FOR);
+        this.usage.wanted.lock().retain(|_, asked| asked.elapsed() < WANTED_FOR);
 
         due.retain(|piece| piece.has_changed(this, piece.last(this)));
         // Refresh the oldest estimates first. A namespace without a quota can wait longer.
@@ -134,7 +134,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         due.sort_by_cached_key(waited);
         let mut rest = Duration::ZERO;
         for piece in due {
-            rest += Duration::from_nanos(piece.measure(this, Precision::Quick, Some(&this.usage().allowance)).await * REST_TIMES);
+            rest += Duration::from_nanos(piece.measure(this, Precision::Quick, Some(&this.usage.allowance)).await * REST_TIMES);
             if rest >= tick / 2 {
                 break;
             }
@@ -148,13 +148,13 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
     let mut verified_at = BTreeMap::new();
     loop {
         sleep(tick).await;
-        verified_at.retain(|name, _| this.usage().estimates.lock().contains_key(name));
+        verified_at.retain(|name, _| this.usage.estimates.lock().contains_key(name));
         let is_unverified = |piece: &Piece| piece.last(this).is_some_and(|last| last.size.precision == Precision::Quick);
         let next = pieces(this).into_iter().filter(is_unverified).min_by_key(|piece| verified_at.get(&piece.name).copied());
-        let Some(piece) = next.filter(|_| this.usage().allowance.allows_in_turn()) else { continue };
+        let Some(piece) = next.filter(|_| this.usage.allowance.allows_in_turn()) else { continue };
 
         verified_at.insert(piece.name, Instant::now());
-        piece.measure(this, Precision::Thorough, Some(&this.usage().allowance)).await;
+        piece.measure(this, Precision::Thorough, Some(&this.usage.allowance)).await;
     }
 }
 
@@ -162,7 +162,7 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
 /// as after a failover or a split, makes its namespace's size unverified.
 pub(super) fn led(this: &ThisNode) -> Usages {
     let pieces = pieces(this);
-    let estimates = this.usage().estimates.lock();
+    let estimates = this.usage.estimates.lock();
     let mut sums = Usages::new();
     for piece in pieces {
         let size = estimates.get(&piece.name).map(|estimate| &estimate.size);

@@ -37,7 +37,7 @@ pub(super) async fn run(this: &ThisNode, periods: Periods, may_split: bool) {
         if let Err(error) = forget_split_keys(this, &system).await {
             tracing::info!(%error, "the split keys of a deleted namespace are not removed yet");
         }
-        let may_split = may_split && !this.level().allows(Level::FEW_PARTITIONS);
+        let may_split = may_split && !this.level.allows(Level::FEW_PARTITIONS);
         if may_split && let Err(error) = split_between_namespaces(this, &system, periods, &mut busy_since).await {
             tracing::info!(%error, "a namespace has no partitions of its own yet");
         }
@@ -54,12 +54,12 @@ pub(super) async fn remove_deleted(this: &ThisNode) {
 async fn expire(this: &ThisNode) -> Result<(), CallError> {
     let now_ms = this.wall_ms();
     let due: Vec<_> = {
-        let policy = this.access().policy();
+        let policy = this.access.policy();
         let due = policy.namespaces().all().filter(|namespace| namespace.gone_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
         due.map(|namespace| NamespaceChange::Expire { name: namespace.name.clone() }).collect()
     };
     for change in due {
-        change_namespace(this, &Origin::EMBEDDED, &change, this.access().version()).await?;
+        change_namespace(this, &Origin::EMBEDDED, &change, this.access.version()).await?;
     }
     Ok(())
 }
@@ -67,12 +67,12 @@ async fn expire(this: &ThisNode) -> Result<(), CallError> {
 /// Removes the records of manual splits inside permanently removed namespaces. The records would keep the empty partitions from
 /// merging.
 async fn forget_split_keys(this: &ThisNode, system: &Group) -> Result<(), CallError> {
-    if this.access().policy().namespaces().gone().next().is_none() {
+    if this.access.policy().namespaces().gone().next().is_none() {
         return Ok(());
     }
     let held = this.system.read(system).await?;
     let ops: Vec<_> = {
-        let policy = this.access().policy();
+        let policy = this.access.policy();
         let gone = held.partitioning.cuts.iter().filter(|split_key| policy.namespaces().is_gone(key::namespace_of(split_key)));
         gone.take(WRITE_OPS_MAX).map(|split_key| delete_cut(split_key)).collect()
     };
@@ -92,7 +92,7 @@ async fn split_between_namespaces(
     let stays_busy = |id| busy_since.get(&id).is_some_and(|since| now - *since >= periods.window);
     let held = this.system.read(system).await?;
     let settings = held.partitioning.settings.unwrap_or_default();
-    let at = next_cut(&held.map, this.access().policy().namespaces(), &settings, &usages, stays_busy);
+    let at = next_cut(&held.map, this.access.policy().namespaces(), &settings, &usages, stays_busy);
     match at {
         Some(at) => Repartitioner::new(this, system)?.ensure_boundary(&at, BoundaryReason::Namespace).await.map(drop),
         None => Ok(()),

@@ -35,8 +35,8 @@ pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
         estimated.remove(id);
     }
 
-    let policy = this.access().policy();
-    let mut usages = sum([&counted, &estimated, &total::led(this), &this.tenants().asked()]);
+    let policy = this.access.policy();
+    let mut usages = sum([&counted, &estimated, &total::led(this), &this.access.tenants.asked()]);
     usages.retain(|id, _| policy.namespaces().get(*id).is_some_and(|found| !query.only_limited || found.quotas.has_limit()));
     usages
 }
@@ -50,9 +50,9 @@ pub(crate) async fn total(this: &ThisNode) -> Usages {
     let (own, others) = tokio::join!(own(this, &query), of_others(this, &query));
     let mut total = sum(others.iter().map(|(_, usages)| usages).chain([&own]));
 
-    let has_answered = |node: NodeId| node == this.node() || others.iter().any(|(other, _)| *other == node);
-    let policy = this.access().policy();
-    let map = this.map_copy().current();
+    let has_answered = |node: NodeId| node == this.node || others.iter().any(|(other, _)| *other == node);
+    let policy = this.access.policy();
+    let map = this.map.current();
     for descriptor in &map.partitions {
         let is_included = match leaders.get(&descriptor.id) {
             Some(leader) => leader.is_some_and(has_answered),
@@ -68,8 +68,8 @@ pub(crate) async fn total(this: &ThisNode) -> Usages {
 }
 
 async fn of_others(this: &ThisNode, query: &UsageQuery) -> Vec<(NodeId, Usages)> {
-    let (Ok(client), map) = (this.network.poller(REQUEST_TIMEOUT), this.map_copy().current()) else { return Vec::new() };
-    let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
+    let (Ok(client), map) = (this.network.poller(REQUEST_TIMEOUT), this.map.current()) else { return Vec::new() };
+    let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node);
     let ask = async |node| Some((node, client.usages_of(node, query).await.ok()?));
     join_all(others.map(|node| ask(node.id))).await.into_iter().flatten().collect()
 }
@@ -85,19 +85,19 @@ pub(super) async fn exchange(this: &ThisNode, tick: Duration) {
     let mut ticked = Instant::now();
     loop {
         sleep(tick).await;
-        this.tenants().tick(std::mem::replace(&mut ticked, Instant::now()).elapsed(), &sizes::led(this));
-        if this.access().policy().namespaces().all().any(|namespace| namespace.quotas.has_limit()) {
-            let (total, nodes) = poll(this, Vec::new(), &this.usage().heard).await;
-            this.tenants().hear(&total, nodes);
+        this.access.tenants.tick(std::mem::replace(&mut ticked, Instant::now()).elapsed(), &sizes::led(this));
+        if this.access.policy().namespaces().all().any(|namespace| namespace.quotas.has_limit()) {
+            let (total, nodes) = poll(this, Vec::new(), &this.usage.heard).await;
+            this.access.tenants.hear(&total, nodes);
         }
         poll_counts(this).await;
     }
 }
 
 async fn poll_counts(this: &ThisNode) {
-    let suspects = this.tenants().maybe_full();
-    let total = if suspects.is_empty() { Usages::new() } else { poll(this, suspects, &this.usage().heard_counts).await.0 };
-    this.tenants().hear_counts(&total);
+    let suspects = this.access.tenants.maybe_full();
+    let total = if suspects.is_empty() { Usages::new() } else { poll(this, suspects, &this.usage.heard_counts).await.0 };
+    this.access.tenants.hear_counts(&total);
 }
 
 /// Asks all nodes for the usage of the namespaces with quotas or, if `fresh` lists any, for the counts of those. Returns the sum
@@ -121,7 +121,7 @@ async fn poll(this: &ThisNode, fresh: Vec<NamespaceId>, reports: &Reports) -> (U
 /// Waits for a poll of the counts that begins after this call.
 async fn remeasure(this: &ThisNode) {
     let arrived = Instant::now();
-    let mut last = this.usage().remeasured.lock().await;
+    let mut last = this.usage.remeasured.lock().await;
     if last.is_none_or(|(began, _)| began <= arrived) {
         sleep_until(last.map_or(arrived, |(_, next)| next)).await;
         let began = Instant::now();
@@ -135,21 +135,21 @@ async fn remeasure(this: &ThisNode) {
 /// Checks that a namespace has room for a put. A full namespace is measured again before the put is refused, so a delete
 /// makes room immediately. Concurrent puts share one measurement.
 pub(crate) async fn check_room(this: &ThisNode, id: NamespaceId) -> Result<(), CallError> {
-    if this.tenants().full(id).is_none() {
+    if this.access.tenants.full(id).is_none() {
         return Ok(());
     }
     let again = async {
         remeasure(this).await;
-        while this.tenants().awaits_count(id) {
+        while this.access.tenants.awaits_count(id) {
             remeasure(this).await;
         }
     };
     // If too many puts are waiting, or the measurement times out, the last count decides.
-    if let Some(_place) = this.tenants().join(id, Crowd::Measuring, REMEASURE_PUTS_MAX) {
+    if let Some(_place) = this.access.tenants.join(id, Crowd::Measuring, REMEASURE_PUTS_MAX) {
         let _ = timeout(REMEASURE_TIMEOUT, again).await;
     }
-    let Some((bytes, quota)) = this.tenants().full(id) else { return Ok(()) };
-    let name = this.tenants().refuse_bytes(id);
+    let Some((bytes, quota)) = this.access.tenants.full(id) else { return Ok(()) };
+    let name = this.access.tenants.refuse_bytes(id);
     let why = format!(
         "the namespace {name} holds about {bytes} bytes, its quota is {quota}; delete something, or ask for more (kontiki namespace set {name} --bytes SIZE)"
     );

@@ -46,11 +46,11 @@ pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
-    this.stopping().run_until_cancelled(discover(&this, &configured_addrs)).await;
+    this.stopping.run_until_cancelled(discover(&this, &configured_addrs)).await;
 }
 
 async fn discover(this: &ThisNode, configured_addrs: &[String]) {
-    let mut map = this.map_copy().subscribe();
+    let mut map = this.map.subscribe();
     let mut asked = BTreeSet::new();
     let mut retries = 0_u32;
     let mut due = Instant::now();
@@ -85,10 +85,10 @@ fn candidates(this: &ThisNode, known: &PartitionMap, configured_addrs: &[String]
     let unlisted = configured_addrs.iter().filter(|addr| members().all(|node| node.addr != **addr));
     let mut addrs: BTreeSet<String> = unlisted.cloned().collect();
 
-    let pinged = this.round_trips().answered();
+    let pinged = this.round_trips.answered();
     for silent in known.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)) {
         addrs.insert(silent.addr.clone());
-        addrs.extend(this.map_copy().other_addrs(silent.id));
+        addrs.extend(this.map.other_addrs(silent.id));
     }
 
     let own = this.own.info();
@@ -108,7 +108,7 @@ async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
         return fetch_map(this, addr).await;
     }
 
-    let Some(listed) = known.node(*id).filter(|listed| *id != this.node() && is_member(listed, &status)) else {
+    let Some(listed) = known.node(*id).filter(|listed| *id != this.node && is_member(listed, &status)) else {
         tracing::debug!(addr, node = %id, "the node at this address is not another member in the cluster map");
         return;
     };
@@ -117,7 +117,7 @@ async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
     }
 
     let has_moved = advertised == addr || answers_at(this, listed, advertised).await;
-    if has_moved && this.map_copy().note_found(*id, advertised) {
+    if has_moved && this.map.note_found(*id, advertised) {
         tracing::info!(node = %id, addr = advertised, "found a member at a different address from the one in the map");
     }
 }

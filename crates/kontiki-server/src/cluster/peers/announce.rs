@@ -22,13 +22,13 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
-    let mut map = this.map_copy().subscribe();
+    let mut map = this.map.subscribe();
     loop {
         let known = map.borrow_and_update().clone();
         if is_elsewhere(&this, &known) {
             tokio::select! {
                 told = announce(&this, &known) => this.standing.note(Event::Unannounced(told.err())),
-                () = this.stopping().cancelled() => return,
+                () = this.stopping.cancelled() => return,
             }
         } else {
             this.standing.note(Event::Unannounced(None));
@@ -36,7 +36,7 @@ pub(crate) async fn run(this: ThisNode) {
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
             () = sleep(POLL_EVERY), if is_elsewhere(&this, &known) => {}
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
     }
 }
@@ -54,7 +54,7 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
     let NodeInfo { id, addr, zone, store, .. } = this.own.info();
     let Some(store) = store else { return Ok(()) };
     let cluster_name = this.own.identity().cluster_name.clone();
-    let join = Join { addr: addr.clone(), store, zone, cluster_name, former: None, level: this.level().known() };
+    let join = Join { addr: addr.clone(), store, zone, cluster_name, former: None, level: this.level.known() };
     let mut last = "there is no other member".to_owned();
     for other in known.nodes.iter().filter(|other| other.id != id && other.state.is_member()) {
         let Ok(member) = this.network.member_at(&other.addr) else { continue };
@@ -64,7 +64,7 @@ async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
         if let Ok(map) = member.map(ASK_TIMEOUT).await
             && map.node(id).is_some_and(|listed| this.own.is_older_copy_of(listed.incarnation))
         {
-            this.map_copy().hear(&map);
+            this.map.hear(&map);
             return Ok(());
         }
 

@@ -37,7 +37,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver<NodeId>) {
     let look = |node| {
         let dial = dial.clone();
-        let addr = this.map_copy().addr(node);
+        let addr = this.map.addr(node);
         let within = this.network.allow(REFUSED_TIMEOUT, 2);
         async move {
             let has_died = match addr {
@@ -70,7 +70,7 @@ pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver
                     looks.push(look(node));
                 }
             }
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
     }
 }

@@ -33,7 +33,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
             join_all(suspects.into_iter().map(|peer| probe(&this, &peers, peer))).await;
         }
     };
-    this.stopping().run_until_cancelled(probing).await;
+    this.stopping.run_until_cancelled(probing).await;
 }
 
 async fn probe(this: &ThisNode, peers: &Peers, peer: NodeId) {

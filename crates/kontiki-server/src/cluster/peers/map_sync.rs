@@ -49,22 +49,22 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
-    let mut suspicions = this.map_copy().suspicions();
+    let mut suspicions = this.map.suspicions();
     let mut next = Instant::now();
     for turn in 0_usize.. {
         let suspected = tokio::select! {
             changed = suspicions.changed() => if changed.is_err() { return } else { true },
             () = sleep_until(next) => false,
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         };
         tokio::select! {
             () = ask(&this, suspected, turn) => {}
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
         next = Instant::now() + polling_interval(&this);
         tokio::select! {
             () = sleep(ASK_RETRY_AFTER) => {}
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
     }
 }
@@ -73,15 +73,15 @@ fn polling_interval(this: &ThisNode) -> Duration {
     if this.replicas.get(PartitionId::SYSTEM).is_none() {
         return ASK_EVERY;
     }
-    let partitions = this.map_copy().current().partitions.len() as u32;
+    let partitions = this.map.current().partitions.len() as u32;
     (ASK_SELDOM_PER_PARTITION * partitions).clamp(ASK_SELDOM_MIN, ASK_SELDOM_MAX)
 }
 
 /// Notifies the node's own clients of splits and merges, which saves each client a rejected request. Runs until the node
 /// stops.
 pub(crate) async fn inform(this: ThisNode, clients: [Client; 3]) {
-    let mut map = this.map_copy().subscribe();
-    while let Some(Ok(())) = this.stopping().run_until_cancelled(map.changed()).await {
+    let mut map = this.map.subscribe();
+    while let Some(Ok(())) = this.stopping.run_until_cancelled(map.changed()).await {
         let known = map.borrow_and_update().clone();
         let reshaped: Vec<_> = known.partitions.iter().filter(|descriptor| descriptor.epoch.bounds > 1).cloned().collect();
         clients.iter().for_each(|client| client.learn(&reshaped));
@@ -92,7 +92,7 @@ pub(crate) async fn inform(this: ThisNode, clients: [Client; 3]) {
 pub(crate) async fn inform_of_leaders(this: ThisNode, clients: [Client; 3]) {
     let Some(mut leaders) = this.replicas.groups().map(|groups| groups.new_leaders()) else { return };
     loop {
-        match this.stopping().run_until_cancelled(leaders.recv()).await {
+        match this.stopping.run_until_cancelled(leaders.recv()).await {
             Some(Ok((partition, leader))) => clients.iter().for_each(|client| client.note_elected(partition, leader)),
             // The clients find those leaders by redirects.
             Some(Err(RecvError::Lagged(_))) => {}
@@ -104,13 +104,13 @@ pub(crate) async fn inform_of_leaders(this: ThisNode, clients: [Client; 3]) {
 /// Rewrites the file MEMBERS whenever the map has a member address that the node would not know after a restart. Runs until the
 /// node stops. `kept` is the current content of the file.
 pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept: Vec<(NodeId, String)>) {
-    let mut map = this.map_copy().subscribe();
+    let mut map = this.map.subscribe();
     loop {
         let known = map.borrow_and_update().clone();
-        let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != this.node());
+        let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != this.node);
         let others: Vec<_> = others.map(|info| (info.id, info.addr.clone())).collect();
         let has_news = others.iter().any(|other| !kept.contains(other) && !this.own.identity().members.contains(other));
-        if has_news && this.level().allows(Level::BATCHED) && !this.standing.is_excluded() {
+        if has_news && this.level.allows(Level::BATCHED) && !this.standing.is_excluded() {
             let dir = dir.clone();
             match this.disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
                 Ok(Ok(stored)) => kept = stored,
@@ -121,22 +121,21 @@ pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
             () = sleep(ASK_EVERY), if has_news => {}
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
     }
 }
 
 /// Fetches the map from other members: from several if the map is `suspected` to be stale, otherwise until one responds.
 async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
-    let map = this.map_copy().current();
+    let map = this.map.current();
     let holders = map.get(PartitionId::SYSTEM).map(|system| system.replicas.clone()).unwrap_or_default();
-    let of_holders: Vec<String> =
-        holders.iter().filter(|r| r.node != this.node()).filter_map(|r| this.map_copy().addr(r.node)).collect();
-    let mut addrs = order(&of_holders, this.map_copy().others(this.node()), this.node(), turn);
+    let of_holders: Vec<String> = holders.iter().filter(|r| r.node != this.node).filter_map(|r| this.map.addr(r.node)).collect();
+    let mut addrs = order(&of_holders, this.map.others(this.node), this.node, turn);
 
     // Each silent member may cost a timeout, and a crash loop leaves many of them. The first keeps its turn: members refuse the pings
     // of a removed node, which would otherwise ask only other removed nodes, and never learn of its removal.
-    let pinged = this.round_trips().answered();
+    let pinged = this.round_trips.answered();
     let silent: BTreeSet<_> =
         map.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)).map(|node| &node.addr).collect();
     if let [_, rest @ ..] = &mut addrs[..] {
@@ -191,9 +190,9 @@ fn in_turn(mut addrs: Vec<String>, turn: usize) -> Vec<String> {
 /// Merges another member's map, unless it has registered a process that runs on an older copy of its directory. Only a majority
 /// that was reverted together does that. Its map would make this node follow it, and drop the writes that it lacks.
 pub(crate) async fn hear_unless_forked(this: &ThisNode, told: &PartitionMap) -> bool {
-    let copy = this.map_copy();
+    let copy = &this.map;
     let mut asked = Vec::new();
-    for node in told.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node()) {
+    for node in told.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node) {
         let known = copy.member(node.id).unwrap_or_default().incarnation;
         if known.starts > 0 && known.nonce != node.incarnation.nonce {
             asked.push(async move {

@@ -32,23 +32,23 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
 
-        let map = this.map_copy().current();
-        let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node());
+        let map = this.map.current();
+        let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node);
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
-        let trips = this.round_trips();
+        let trips = &this.round_trips;
         trips.keep_only(&others);
         this.links().keep_only(&others);
-        this.metrics().etcd().follow(&others, peers.traffic());
-        this.access().distrusted.lock().retain(|node, _| others.contains(node));
+        this.metrics.etcd().follow(&others, peers.traffic());
+        this.access.distrusted.lock().retain(|node, _| others.contains(node));
 
         let asked = join_all(others.iter().map(|node| async {
             let since = Instant::now();
             // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
             let answered =
-                peers.ping(this.own.identity(), *node, REQUEST_TIMEOUT.max(slow_after), || this.access().end_plaintext()).await;
+                peers.ping(this.own.identity(), *node, REQUEST_TIMEOUT.max(slow_after), || this.access.end_plaintext()).await;
             if let Ok(answer) = &answered {
                 rules::hear(&this, *node, answer, since);
             }
@@ -56,10 +56,10 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
             let fsync_us = answered.as_ref().map_or(0, |answer| answer.fsync_us);
             let condition =
                 answered.as_ref().ok().map(|answer| Condition { is_full: answer.is_full, is_damaged: answer.is_damaged });
-            this.metrics().etcd().ping(*node, answered.is_ok().then(|| since.elapsed()));
+            this.metrics.etcd().ping(*node, answered.is_ok().then(|| since.elapsed()));
             this.links().note(*node, since, answered.is_ok(), slow_after);
             if let Ok(answer) = &answered {
-                this.links().note_unreached(this.node(), *node, answer.unreached_node_ids.iter().copied().map(NodeId).collect());
+                this.links().note_unreached(this.node, *node, answer.unreached_node_ids.iter().copied().map(NodeId).collect());
             }
             trips.note(*node, answered.map(drop), since.elapsed());
             ((*node, fsync_us), condition.map(|condition| (*node, condition)))
@@ -67,12 +67,12 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
 
         let (fsyncs_us, conditions): (Vec<_>, Vec<_>) = tokio::select! {
             answers = asked => answers.into_iter().unzip(),
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         };
-        this.fitness().note_peers(conditions.into_iter().flatten().collect());
-        let connectivity = this.links().end_round(this.node());
-        this.fitness().note_connectivity(connectivity, &map);
-        this.round_trips().note_fsyncs(&fsyncs_us);
+        this.fitness.note_peers(conditions.into_iter().flatten().collect());
+        let connectivity = this.links().end_round(this.node);
+        this.fitness.note_connectivity(connectivity, &map);
+        this.round_trips.note_fsyncs(&fsyncs_us);
         if let Some(groups) = this.replicas.groups() {
             groups.note_peer_disks(&fsyncs_us);
         }

@@ -98,7 +98,7 @@ pub(crate) async fn run(
     dead_after: Duration,
     policy: LeaderPolicy,
 ) {
-    this.leader_placement().policy.lock().clone_from(&policy);
+    this.leaders.policy.lock().clone_from(&policy);
     let client = client.with_timeout(CALL_TIMEOUT);
     let mut driver = Driver {
         this,
@@ -123,11 +123,11 @@ pub(crate) async fn run(
     loop {
         tokio::select! {
             () = sleep(pause) => {}
-            () = driver.this.stopping().cancelled() => return,
+            () = driver.this.stopping.cancelled() => return,
         }
 
         let leads = |node| driver.this.replicas.all().iter().any(|group| group.leader() == Some(node));
-        driver.slowness.observe(&driver.this.round_trips().all(), leads);
+        driver.slowness.observe(&driver.this.round_trips.all(), leads);
 
         let system = driver.this.replicas.get(PartitionId::SYSTEM).filter(Group::is_leader);
         pause = match system {
@@ -141,13 +141,13 @@ pub(crate) async fn run(
                 let this = driver.this.clone();
                 tokio::select! {
                     pause = driver.look(&system, moves) => pause,
-                    () = this.stopping().cancelled() => return,
+                    () = this.stopping.cancelled() => return,
                 }
             }
             None => {
                 driver.this.leaders.note_view(None);
                 driver.this.problems.note(probation::FINDER, None);
-                driver.this.leader_placement().policy.lock().clone_from(&policy);
+                driver.this.leaders.policy.lock().clone_from(&policy);
                 driver.lull = None;
                 driver.classifier = Default::default();
                 driver.last_copy = Default::default();
@@ -165,13 +165,13 @@ impl Driver {
     async fn look(&mut self, system: &Group, moves: bool) -> Duration {
         let nodes_before = self.nodes.take();
         let wanted_before = std::mem::take(&mut self.wanted);
-        let known = self.this.map_copy().current();
+        let known = self.this.map.current();
         if known.partitions.is_empty() {
             return POLL_SOON;
         }
         let Ok(poller) = self.this.network.poller(CALL_TIMEOUT) else { return POLL_EVERY };
         let heard = &self.heard;
-        let pinged = self.this.round_trips().answered();
+        let pinged = self.this.round_trips.answered();
         let dead_after = self.dead_after;
         let is_dead = |node| heard.get(&node).is_some_and(|at| at.elapsed() > dead_after);
         let is_silent = |node| pinged.get(&node) == Some(&false);
@@ -260,10 +260,10 @@ impl Driver {
     /// Returns the steps of a round, up to the first that would disturb a merge that an operator has requested.
     async fn plan(&self, view: &View) -> Vec<Step> {
         let mut steps = Vec::new();
-        let round = self.this.leader_placement().policy.lock().plan_round(view);
+        let round = self.this.leaders.policy.lock().plan_round(view);
         for step in round {
             if let Step::ChangeReplicas { partition, .. } = step
-                && self.this.repartitioning().is_merge_wanted(partition)
+                && self.this.repartitioning.is_merge_wanted(partition)
                 && view.dead.is_empty()
             {
                 break;
@@ -291,7 +291,7 @@ impl Driver {
         // split keys of unknown origin.
         let is_adaptive = view.map.level >= Level::FEW_PARTITIONS;
         let has_old_rules = |at: &Bytes| !(is_adaptive && (held.merges_unknown || held.reasons.contains_key(at)));
-        view.cuts = kept_bounds(self.this.access().policy().namespaces(), &held.partitioning.cuts);
+        view.cuts = kept_bounds(self.this.access.policy().namespaces(), &held.partitioning.cuts);
         view.cuts.retain(|at| held.partitioning.cuts.contains(at) || has_old_rules(at));
         view.cuts.extend(self.failed_merges.given_up().cloned());
         view.unsettled = reports::unsettled(&view.map, reports);
@@ -324,7 +324,7 @@ impl Driver {
             }
         }
 
-        let mut policy = self.this.leader_placement().policy.lock();
+        let mut policy = self.this.leaders.policy.lock();
         policy.observe(view, figures, self.requested.keys().copied().collect(), self.started.elapsed());
 
         let unknown_zone = policy.unknown_zone(view);
@@ -379,7 +379,7 @@ impl Driver {
         let round_trips = heard().map(|(node, status)| (node, status.round_trips_us.clone())).collect();
         view.slow = self.slowness.judge(&fsyncs, &round_trips);
         view.slow.extend(self.slowness.no_better(&view.leaders.values().copied().collect()));
-        view.slow.extend(self.this.fitness().unfit(self.this.node()));
+        view.slow.extend(self.this.fitness.unfit(self.this.node));
         view
     }
 
@@ -409,7 +409,7 @@ impl Driver {
             known.ok_or_else(|| CallError::unavailable(format!("the map has {partition} at an epoch other than {epoch}")))
         };
         let done = match step.clone() {
-            Step::TransferLeader { partition, from, to } if from == self.this.node() => {
+            Step::TransferLeader { partition, from, to } if from == self.this.node => {
                 self.own.transfer_leader(partition, to, self.this.network.allow(CALL_TIMEOUT, 6)).await.map_err(Error::from)
             }
             Step::TransferLeader { partition, from, to } => self

@@ -45,11 +45,11 @@ const OLD_BYTES_MIN: u64 = 16 * 1024 * 1024;
 pub(crate) async fn run(this: ThisNode, dirs: Arc<dyn DataDirs>) {
     let periods = dirs.measuring();
     let millicores = dirs.millicores();
-    this.meters().capacity.lock().millicores = millicores;
+    this.meters.capacity.lock().millicores = millicores;
     // Run the loops concurrently, so that a slow disk does not delay the load measurements.
     tokio::select! {
         biased;
-        () = this.stopping().cancelled() => {}
+        () = this.stopping.cancelled() => {}
         () = follow_loads(&this, periods) => {}
         () = follow_sizes(&this, periods) => {}
     }
@@ -91,19 +91,19 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
             };
 
             let figures = load.figures(group);
-            this.metrics().partitions().figures(group.partition(), figures.as_ref());
+            this.metrics.partitions().figures(group.partition(), figures.as_ref());
             *load.meter.figures.lock() = figures;
             loads.insert(group.partition(), load);
         }
 
-        before.keys().for_each(|gone| this.metrics().partitions().figures(*gone, None));
+        before.keys().for_each(|gone| this.metrics.partitions().figures(*gone, None));
         if has_new_meters || !before.is_empty() {
-            this.meters().set(loads.iter().map(|(partition, load)| (*partition, load.meter.clone())).collect());
+            this.meters.set(loads.iter().map(|(partition, load)| (*partition, load.meter.clone())).collect());
         }
 
         if let Some(groups) = this.replicas.groups() {
-            this.metrics().partitions().child_starts(&groups.take_birth_times(), groups.births_waiting());
-            this.metrics().partitions().write_window(groups.widest_window());
+            this.metrics.partitions().child_starts(&groups.take_birth_times(), groups.births_waiting());
+            this.metrics.partitions().write_window(groups.widest_window());
         }
     }
 }
@@ -126,11 +126,11 @@ impl Load {
         let apply_ns = self.meter.apply_ns();
 
         let told = *this.repartitioning.received_settings.lock();
-        let millicores = this.meters().capacity.lock().millicores;
+        let millicores = this.meters.capacity.lock().millicores;
         self.apply.tick(elapsed, apply_ns.wrapping_sub(self.apply_ns), Vec::new(), &told);
 
         let loads = (self.calls.load_us().unwrap_or(0), self.apply.load_us().unwrap_or(0));
-        let adaptive = adaptive_settings(told, this.level().now(), millicores, loads);
+        let adaptive = adaptive_settings(told, this.level.now(), millicores, loads);
 
         let samples = self.meter.take_samples();
         let calls_overlap = self.meter.take_overlap();
@@ -215,7 +215,7 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
         // Run more often than the load loop, so that a new meter has a size by its first tick.
         sleep(periods.tick / 2).await;
         debt_bytes = debt_bytes.saturating_sub(EFFORT_BYTES_PER_TICK / 2);
-        let meters = this.meters().all();
+        let meters = this.meters.all();
         let limit_bytes = least_split_bytes(&this.repartitioning.received_settings.lock());
         estimates.retain(|partition, last| meters.get(partition).is_some_and(|meter| Arc::ptr_eq(meter, &last.meter)));
         let mut due = Vec::new();
@@ -239,7 +239,7 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
 
         let unverified = estimates.iter().filter(|(_, last)| last.size.precision == Precision::Quick);
         let next = unverified.min_by_key(|(_, last)| last.verified_at).map(|(id, last)| (*id, last.meter.clone()));
-        if this.meters().allowance.allows_in_turn()
+        if this.meters.allowance.allows_in_turn()
             && let Some((partition, meter)) = next
             && let Some(group) = this.replicas.get(partition)
         {
@@ -288,7 +288,7 @@ async fn estimate(
     }
 
     let last_size = last.map(|last| &last.size);
-    let allowance = Some(&this.meters().allowance);
+    let allowance = Some(&this.meters.allowance);
     let (mut size, effort_bytes) = sizes::measure(this, group, &descriptor.range, precision, last_size, allowance).await?;
     if let Some(last_size) = last_size {
         size = size.after(last_size);

@@ -52,23 +52,23 @@ struct Readiness {
 /// Runs until the node is ready for the first time, or stops.
 pub(crate) async fn run(this: ThisNode, moves: bool) {
     let started = Instant::now();
-    let stopping = this.stopping().clone();
+    let stopping = this.stopping.clone();
     let is_new = this.own.identity().joined && this.replicas.all().is_empty();
     let mut readiness = Readiness { this, moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
     let waiting = async {
         let mut has_logged = false;
         while let Err(missing) = readiness.check().await {
             if !has_logged && started.elapsed() > LOG_AFTER {
-                tracing::info!(node = %readiness.this.node(), "the node is not ready yet: {missing}");
+                tracing::info!(node = %readiness.this.node, "the node is not ready yet: {missing}");
                 has_logged = true;
             }
             readiness.this.standing.note(Event::Waits(missing));
-            let others = readiness.this.map_copy().others(readiness.this.node()).len();
+            let others = readiness.this.map.others(readiness.this.node).len();
             let pauses = if readiness.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
             sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX) * pauses as u32).await;
         }
         readiness.this.standing.note(Event::CaughtUp);
-        tracing::info!(node = %readiness.this.node(), "the node has its replicas, and they have caught up");
+        tracing::info!(node = %readiness.this.node, "the node has its replicas, and they have caught up");
     };
     stopping.run_until_cancelled(waiting).await;
 }
@@ -76,8 +76,8 @@ pub(crate) async fn run(this: ThisNode, moves: bool) {
 impl Readiness {
     /// Returns what the node still waits for, if anything.
     async fn check(&mut self) -> Result<(), String> {
-        let map = self.this.map_copy().current();
-        let node = self.this.node();
+        let map = self.this.map.current();
+        let node = self.this.node;
         let Some(listed) = map.node(node).filter(|_| !map.partitions.is_empty()) else {
             return Err("the map does not list this node yet".to_owned());
         };
@@ -98,7 +98,7 @@ impl Readiness {
         }
         // Check that the map is unchanged, because a map that was read before the system partition had caught up may lack
         // replicas.
-        let now = self.this.map_copy().current();
+        let now = self.this.map.current();
         if now.partitions == map.partitions { Ok(()) } else { Err("the map has just changed".to_owned()) }
     }
 
@@ -131,7 +131,7 @@ impl Readiness {
         let client = self.this.network.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
         let statuses = of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
         let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).filter(|status| status.fault.is_none());
-        let node = self.this.node();
+        let node = self.this.node;
         let reported = answers().map(|status| status.replicas).max().unwrap_or(0);
         let view = View { map: map.clone(), alive: answers().map(|status| status.node.id).collect(), ..View::default() };
         if !view.alive.contains(&node) || view.alive.len() < 2 {

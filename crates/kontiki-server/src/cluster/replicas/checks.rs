@@ -52,7 +52,7 @@ pub(crate) async fn run(this: ThisNode, period: Duration) {
         }
     };
     let loops = futures::future::join4(unrequested, remove_stopped(&this), give_up_damaged(&this), pair::run(&this));
-    this.stopping().run_until_cancelled(Box::pin(loops)).await;
+    this.stopping.run_until_cancelled(Box::pin(loops)).await;
 }
 
 async fn check_in_background(this: &ThisNode, period: Duration) {
@@ -65,7 +65,7 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
     let mut pause = LOOK_EVERY;
     loop {
         sleep(std::mem::replace(&mut pause, LOOK_EVERY)).await;
-        if !this.level().allows(Level::REPLICA_CHECKS) {
+        if !this.level.allows(Level::REPLICA_CHECKS) {
             continue;
         }
 
@@ -129,7 +129,7 @@ async fn remove_stopped(this: &ThisNode) {
 }
 
 fn is_damaged(this: &ThisNode, peer: NodeId) -> bool {
-    this.fitness().of_peer(peer).is_some_and(|peer| peer.is_damaged)
+    this.fitness.of_peer(peer).is_some_and(|peer| peer.is_damaged)
 }
 
 /// Returns whether a replica of a partition reports that it has diverged. A leader cannot tell a node's request for a check from
@@ -140,7 +140,7 @@ async fn has_diverged_replica(this: &ThisNode, descriptor: &Descriptor) -> bool 
     }
 
     for replica in &descriptor.replicas {
-        let addr = this.map_copy().addr(replica.node).filter(|_| replica.node != this.node());
+        let addr = this.map.addr(replica.node).filter(|_| replica.node != this.node);
         let Some(member) = addr.and_then(|addr| this.network.member_at(&addr).ok()) else { continue };
         let Ok(status) = member.status(this.network.allow(STATUS_WITHIN, 3)).await else { continue };
         let fault = status.partitions.into_iter().find(|one| one.id == descriptor.id).and_then(|one| one.fault);
@@ -179,9 +179,9 @@ async fn give_up_damaged(this: &ThisNode) {
 
         let mut has_tried = false;
         for (partition, replica) in damaged {
-            let map = this.map_copy().current();
+            let map = this.map.current();
             let Some(descriptor) = map.get(partition) else { continue };
-            let Some(own) = descriptor.replica_on(this.node()).filter(|own| own.id == replica) else { continue };
+            let Some(own) = descriptor.replica_on(this.node).filter(|own| own.id == replica) else { continue };
             let request = async {
                 let client = this.network.client(CALL_WITHIN)?;
                 match own.role {

@@ -16,13 +16,13 @@ pub(crate) async fn run(this: ThisNode) {
     while let Some(groups) = this.replicas.groups().filter(|_| !this.standing.is_excluded()) {
         let reopened = tokio::select! {
             reopened = groups.reopen_stopped() => reopened,
-            () = this.aborting().cancelled() => return,
+            () = this.aborting.cancelled() => return,
         };
         drop(groups);
         reopened.iter().for_each(|group| wake(&this, group));
         tokio::select! {
             () = sleep(POLL_EVERY) => {}
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
     }
 }

@@ -40,25 +40,25 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: Opti
             sleep(Duration::from_millis(pause_ms.clamp(POLL_MS_MIN, POLL_MS_MAX))).await;
         }
     };
-    this.stopping().run_until_cancelled(measuring).await;
+    this.stopping.run_until_cancelled(measuring).await;
 }
 
 /// Records a measurement, and returns the bytes that may be written until the next one.
 fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
     {
-        let mut capacity = this.meters().capacity.lock();
+        let mut capacity = this.meters.capacity.lock();
         capacity.disk_bytes = Some(all);
         capacity.disk_free_bytes = Some(free);
     }
 
-    let node = this.node();
+    let node = this.node;
     let stats = this.replicas.groups().map(|groups| groups.engine_stats()).unwrap_or_default();
     let reserve = reserve_bytes(all, stats.data_bytes).min(reserve_max);
     let left = free.saturating_sub(stats.unflushed_bytes);
 
     // A full node needs some more room to recover, or its leaderships would move back and forth.
-    let is_full = left < reserve + if this.fitness().own().is_full { reserve / 8 } else { 0 };
-    this.fitness().note_full(is_full);
+    let is_full = left < reserve + if this.fitness.own().is_full { reserve / 8 } else { 0 };
+    this.fitness.note_full(is_full);
     if let Some(groups) = this.replicas.groups() {
         groups.note_free_space(free, reserve);
         groups.note_disk_full(is_full);
@@ -81,7 +81,7 @@ fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
 
 /// Returns a voter with a full disk, unless a majority responds and has room.
 fn blamed(this: &ThisNode, partition: &Descriptor) -> Option<NodeId> {
-    let condition = |node| if node == this.node() { Some(this.fitness().own()) } else { this.fitness().of_peer(node) };
+    let condition = |node| if node == this.node { Some(this.fitness.own()) } else { this.fitness.of_peer(node) };
     let is_full = |node: &NodeId| condition(*node).map(|condition| condition.is_full);
     let voters = || partition.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node);
     let with_room = voters().filter(|node| is_full(node) == Some(false)).count();
@@ -96,8 +96,8 @@ pub(crate) fn check_room(this: &ThisNode, partition: &Descriptor) -> Result<(), 
             .into());
     }
     // Disks of one size fill up together, so the followers may be full too, and not have said so yet.
-    if this.fitness().own().is_full && this.replicas.get(partition.id).is_some_and(|group| group.is_leader()) {
-        return Err(CallError::unavailable(format!("the disk of {} is full, and it hands over {}", this.node(), partition.id)));
+    if this.fitness.own().is_full && this.replicas.get(partition.id).is_some_and(|group| group.is_leader()) {
+        return Err(CallError::unavailable(format!("the disk of {} is full, and it hands over {}", this.node, partition.id)));
     }
     Ok(())
 }

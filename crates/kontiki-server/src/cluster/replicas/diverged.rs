@@ -11,9 +11,9 @@ const NAMED_MAX: usize = 8;
 
 /// Updates the node's list of problems.
 pub(super) fn note(this: &ThisNode) {
-    let node = this.node();
+    let node = this.node;
     let replicas = this.replicas.all();
-    let map = this.map_copy().current();
+    let map = this.map.current();
     let is_member = |group: &Group| map.get(group.partition()).and_then(|one| one.node_of(group.replica())) == Some(node);
 
     let stopped = named(replicas.iter().filter(|group| group.has_diverged() && is_member(group))).map(|partitions| {

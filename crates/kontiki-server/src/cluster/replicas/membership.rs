@@ -46,7 +46,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::R
                 tasks.spawn(async move {
                     tokio::select! {
                         () = advance(&this, &peers, &group) => {}
-                        () = this.stopping().cancelled() => {}
+                        () = this.stopping.cancelled() => {}
                     }
                     busy.lock().remove(&group.partition());
                 });
@@ -56,7 +56,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::R
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { break },
             () = sleep(POLL_EVERY) => {}
-            () = this.stopping().cancelled() => break,
+            () = this.stopping.cancelled() => break,
         }
     }
 
@@ -146,7 +146,7 @@ async fn check_have_applied_splits(this: &ThisNode, group: &Group, leaving: Vec<
 
 /// Asks a node to open an empty replica. The request includes the descriptor, because the node's map may be older.
 async fn open_replica(this: &ThisNode, peers: &Peers, group: &Group, node: NodeId) -> Result<(), CallError> {
-    let known = this.map_copy().current();
+    let known = this.map.current();
     let store = known.node(node).and_then(|info| info.store);
     let opened = peers.open_replica(this.own.identity(), node, store, &group.descriptor(), OPEN_TIMEOUT).await;
     opened.map_err(|error| CallError::unavailable(format!("{node} could not open its replica of {}: {error}", group.partition())))

@@ -9,7 +9,7 @@ const REMEDY: &str = "raise the limit of open files (ulimit -n, LimitNOFILE), of
 
 /// Lists or clears the problem.
 pub(super) fn note(this: &ThisNode) {
-    let node = this.node();
+    let node = this.node;
     let problem = this.replicas.groups().and_then(|groups| groups.engine().exceeded_open_tables()).map(|open_max| {
         let summary = format!("{node} has more table files than the {open_max} that it may keep open, which slows reads down");
         Problem::new(code::BAD_SETTING, Severity::Note, summary, REMEDY).on(node)

@@ -81,7 +81,7 @@ pub(crate) async fn run(this: ThisNode) {
             open_tables::note(&this);
         }
     };
-    this.stopping().run_until_cancelled(watching).await;
+    this.stopping.run_until_cancelled(watching).await;
 }
 
 /// Lists the stalled replicas. `waits` holds what each replica waited for in the last poll, and in how many polls it has.
@@ -97,7 +97,7 @@ fn note_stalls(this: &ThisNode, replicas: &[Group], waits: &mut BTreeMap<Partiti
         }
     }
 
-    let node = this.node();
+    let node = this.node;
     let problems = stalled.into_iter().map(|((code, severity, what, remedy), ids)| {
         Problem::new(code, severity, format!("in {}, {node} {what}", named(&ids)), remedy).on(node)
     });
@@ -118,7 +118,7 @@ fn note_elections(this: &ThisNode, replicas: &[Group], terms: &mut BTreeMap<Part
     }
 
     for (former, ids) in lost {
-        tracing::warn!(node = %this.node(), "unplanned election in {}: the leader {former} was lost without handing over", named(&ids));
+        tracing::warn!(node = %this.node, "unplanned election in {}: the leader {former} was lost without handing over", named(&ids));
     }
 }
 

@@ -20,7 +20,7 @@ use crate::state::{Cause, SNAPSHOT_RECIPES};
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Runs until the node stops. `changes` is notified when the map has changed in this node's replica of the system partition.
 pub(crate) async fn run(this: ThisNode, mut changes: watch::Receiver<u64>) {
-    let mut others = this.map_copy().heard();
+    let mut others = this.map.heard();
     loop {
         changes.mark_unchanged();
         let heard = others.borrow_and_update().clone();
@@ -29,7 +29,7 @@ pub(crate) async fn run(this: ThisNode, mut changes: watch::Receiver<u64>) {
             changed = changes.changed() => if changed.is_err() { return },
             changed = others.changed() => if changed.is_err() { return },
             () = sleep(RETRY_AFTER) => {}
-            () = this.stopping().cancelled() => return,
+            () = this.stopping.cancelled() => return,
         }
     }
 }
@@ -43,10 +43,10 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         Some(Ok(held)) => held.map,
         // The replica cannot be read while it is being reopened or is installing a snapshot.
         Some(Err(fault)) => {
-            tracing::debug!(node = %this.node(), %fault, "the map cannot be read from this node's replica at present");
-            this.map_copy().current()
+            tracing::debug!(node = %this.node, %fault, "the map cannot be read from this node's replica at present");
+            this.map.current()
         }
-        None => this.map_copy().current(),
+        None => this.map.current(),
     };
 
     let mut map = PartitionMap::clone(&map);
@@ -57,8 +57,8 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
 
     merge(&mut map, heard);
     check_own_entry(this, &map);
-    if this.map_copy().publish(map) {
-        tracing::debug!(node = %this.node(), "the map has changed");
+    if this.map.publish(map) {
+        tracing::debug!(node = %this.node, "the map has changed");
     }
 
     if this.standing.is_excluded() {
@@ -72,7 +72,7 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
         groups.release_unmarked().await;
     }
 
-    let map = this.map_copy().current();
+    let map = this.map.current();
     if this.replicas.groups().is_some_and(|groups| groups.damage().is_some()) {
         return reset_engine(this, &map).await;
     }
@@ -84,8 +84,8 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
     forget_outdated_failures(this, &map).await;
 
     for descriptor in &map.partitions {
-        match (this.replicas.get(descriptor.id), descriptor.replica_on(this.node())) {
-            (Some(group), _) if has_left(&group, descriptor, this.node()) => remove(this, &group).await,
+        match (this.replicas.get(descriptor.id), descriptor.replica_on(this.node)) {
+            (Some(group), _) if has_left(&group, descriptor, this.node) => remove(this, &group).await,
             // A joining replica is opened only when the partition's leader requests it. The leader does so only once its own log
             // starts with a snapshot.
             (None, Some(replica)) if replica.votes() => {
@@ -109,7 +109,7 @@ async fn forget_outdated_failures(this: &ThisNode, map: &PartitionMap) {
     // The replica was moved away since, or only a stale map had assigned it to this node. If some of it is stored here, the
     // failure still explains why that data is not deleted.
     let mut elsewhere = this.replicas.broken_partitions();
-    elsewhere.retain(|partition| map.get(*partition).is_some_and(|listed| listed.replica_on(this.node()).is_none()));
+    elsewhere.retain(|partition| map.get(*partition).is_some_and(|listed| listed.replica_on(this.node).is_none()));
     if elsewhere.is_empty() {
         return;
     }
@@ -158,7 +158,7 @@ fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
 async fn reset_engine(this: &ThisNode, map: &PartitionMap) {
     let Some(groups) = this.replicas.groups() else { return };
     let is_gone = |group: &Group| match map.get(group.partition()) {
-        Some(listed) => has_left(group, listed, this.node()),
+        Some(listed) => has_left(group, listed, this.node),
         None => is_superseded(&group.descriptor(), map),
     };
     let reset = groups.reset_engine(|group| is_gone(group) && groups.kept_by(group).is_none()).await;
@@ -191,7 +191,7 @@ fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
     if this.standing.is_excluded() {
         return;
     }
-    let Some(known) = map.node(this.node()) else { return };
+    let Some(known) = map.node(this.node) else { return };
     this.own.adopt_start_if_alone(map);
     let has_left_by_itself = known.state == NodeState::Gone && !this.standing.leave_calls.is_empty();
     if let Some(why) = not_as_known(this, known) {
@@ -202,7 +202,7 @@ fn check_own_entry(this: &ThisNode, map: &PartitionMap) {
 }
 
 fn not_as_known(this: &ThisNode, known: &NodeInfo) -> Option<String> {
-    let node = this.node();
+    let node = this.node;
     let own = this.own.identity().store;
     if let Some(store) = known.store.filter(|store| *store != own) {
         return Some(format!(

@@ -20,12 +20,12 @@ const NUDGE_FOR: Duration = Duration::from_secs(3);
 /// has registered this store. Otherwise an empty disk could vote in place of a lost one.
 pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), Fault> {
     let partition = descriptor.id;
-    let Some(groups) = this.replicas.groups().filter(|_| !this.stopping().is_cancelled()) else {
+    let Some(groups) = this.replicas.groups().filter(|_| !this.stopping.is_cancelled()) else {
         return Err(Fault::io(format!("opening the replica of {partition}"), std::io::Error::other("this node is stopping")));
     };
 
-    let map = this.map_copy().current();
-    let is_registered = map.node(this.node()).is_some_and(|known| known.store == Some(this.own.identity().store));
+    let map = this.map.current();
+    let is_registered = map.node(this.node).is_some_and(|known| known.store == Some(this.own.identity().store));
     if !map.partitions.is_empty() && !is_registered {
         let why = std::io::Error::other("the cluster has not registered this disk yet");
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
@@ -36,7 +36,7 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
 
-    let wanted = descriptor.replica_on(this.node()).map(|replica| replica.id);
+    let wanted = descriptor.replica_on(this.node).map(|replica| replica.id);
     match groups.create(descriptor).await {
         Ok(group) => {
             this.replicas.note_broken(partition, None);
@@ -69,11 +69,11 @@ async fn was_deleted(this: &ThisNode, partition: PartitionId, replica: ReplicaId
 /// group, and campaigns immediately if it is the only voter.
 pub(crate) fn wake(this: &ThisNode, group: &Group) {
     let descriptor = group.descriptor();
-    if first_voter(&descriptor) != Some(this.node()) {
+    if first_voter(&descriptor) != Some(this.node) {
         return;
     }
     let is_given_up = !group.reader().has_state() && given_up::sole_holder(this, &descriptor).is_some();
-    let stopping = this.stopping().clone();
+    let stopping = this.stopping.clone();
     let group = group.clone();
     tokio::spawn(async move {
         tokio::select! {

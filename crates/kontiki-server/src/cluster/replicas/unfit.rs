@@ -24,23 +24,23 @@ pub(crate) async fn run(this: ThisNode) {
             sleep(POLL_EVERY).await;
             note_damage(&this).await;
             diverged::note(&this);
-            if this.fitness().is_cut_off(this.node()) {
+            if this.fitness.is_cut_off(this.node) {
                 resign(&this).await;
             }
-            if !this.fitness().own().is_fit() {
+            if !this.fitness.own().is_fit() {
                 hand_over(&this).await;
             }
         }
     };
-    this.stopping().run_until_cancelled(polling).await;
+    this.stopping.run_until_cancelled(polling).await;
 }
 
 async fn note_damage(this: &ThisNode) {
     let Some((groups, engine)) = this.replicas.groups().zip(this.replicas.engine()) else { return };
-    let node = this.node();
-    let was_damaged = this.fitness().own().is_damaged;
+    let node = this.node;
+    let was_damaged = this.fitness.own().is_damaged;
     let damage = engine.damage().or_else(|| groups.damage());
-    this.fitness().note_damaged(damage.is_some());
+    this.fitness.note_damaged(damage.is_some());
     let way = if damage.is_some() && groups.damage().is_none() { way_to_three_replicas(this).await } else { String::new() };
     let problem = damage.map(|fault| {
         if !was_damaged {
@@ -58,9 +58,9 @@ async fn note_damage(this: &ThisNode) {
 
 async fn hand_over(this: &ThisNode) {
     // Damage is worse than a full disk, with which a node still serves every read.
-    let is_damaged = this.fitness().own().is_damaged;
+    let is_damaged = this.fitness.own().is_damaged;
     let has_better_disk = |peer: Condition| !peer.is_damaged && (is_damaged || !peer.is_full);
-    let is_better = |node| this.fitness().of_peer(node).is_some_and(has_better_disk) && !this.fitness().is_cut_off(node);
+    let is_better = |node| this.fitness.of_peer(node).is_some_and(has_better_disk) && !this.fitness.is_cut_off(node);
     let mut led = this.replicas.all();
     led.retain(|group| group.is_leader() && group.descriptor().replicas.iter().any(|replica| is_better(replica.node)));
     let transfers: Vec<_> = led.iter().enumerate().map(|(turn, group)| group.hand_over(is_better, turn)).collect();
@@ -73,7 +73,7 @@ async fn hand_over(this: &ThisNode) {
 async fn resign(this: &ThisNode) {
     let led = this.replicas.all().into_iter().filter(|group| group.is_leader());
     let resignations = led.enumerate().map(|(turn, group)| async move {
-        let successors = this.fitness().successors(this.node(), &group.descriptor());
+        let successors = this.fitness.successors(this.node, &group.descriptor());
         if !successors.is_empty()
             && let Err(error) = group.resign(|node| successors.contains(&node), turn).await
         {

@@ -26,10 +26,10 @@ const BUSY_US: u64 = 50_000;
 /// merge).
 pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Bytes) -> Result<Reshaped, CallError> {
     if bound == Bound::Add { limits::check_split_key(&at) } else { limits::check_key(&at) }?;
-    this.level().check(Level::SPLITS)?;
+    this.level.check(Level::SPLITS)?;
     let node = this.clone();
-    let admitted = this.repartitioning().admit()?;
-    let repartitioning = tokio::spawn(this.stopping().clone().run_until_cancelled_owned(async move {
+    let admitted = this.repartitioning.admit()?;
+    let repartitioning = tokio::spawn(this.stopping.clone().run_until_cancelled_owned(async move {
         let _admitted = admitted;
         let system = system_write::newest(&node).await?;
         let repartitioner = Repartitioner::new(&node, &system)?;
@@ -39,7 +39,7 @@ pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Byt
         }
     }));
     let ended = repartitioning.await.ok().flatten();
-    ended.unwrap_or_else(|| Err(CallError::unavailable(format!("{} was stopped meanwhile", this.node()))))
+    ended.unwrap_or_else(|| Err(CallError::unavailable(format!("{} was stopped meanwhile", this.node))))
 }
 
 /// Changes the split and merge settings, and returns the complete new settings.
@@ -51,9 +51,9 @@ pub(crate) async fn change_settings(this: &ThisNode, user: &str, change: Setting
     // Only a change that does nothing but enable merging allows merges across split keys of unknown origin. A change that also
     // includes other settings may come from a script or a recovery that merely repeats the former settings.
     let is_only_merge = change == SettingsChange::default().merge(true);
-    let allows_unknown = is_only_merge && !merges_unknown && this.level().allows(Level::FEW_PARTITIONS);
+    let allows_unknown = is_only_merge && !merges_unknown && this.level.allows(Level::FEW_PARTITIONS);
     if settings != now || allows_unknown {
-        this.level().check(Level::SPLITS)?;
+        this.level.check(Level::SPLITS)?;
         let (is_known, put) = held.put_settings(&settings);
         let ops = [put].into_iter().chain(allows_unknown.then(put_merges_unknown)).collect();
         audit::write(this, &system, (user, &format!("set the partitioning to {settings}")), vec![is_known], ops).await?;
@@ -178,7 +178,7 @@ impl Repartitioner<'_> {
             }
 
             if bound == Bound::Remove {
-                self.this.repartitioning().note_merge_wanted(around.both().map(|half| half.id).collect());
+                self.this.repartitioning.note_merge_wanted(around.both().map(|half| half.id).collect());
             }
             if let Some(moving) = around.both().find(|half| half.is_changing()) {
                 return Err(CallError::unavailable(format!("{} is moving a replica; ask again in a moment", moving.id)));
@@ -208,7 +208,7 @@ impl Repartitioner<'_> {
                 view.leaders.entry(descriptor.id).or_insert(home);
             }
         }
-        Ok(self.this.leader_placement().policy.lock().first_leader(&view, parent))
+        Ok(self.this.leaders.policy.lock().first_leader(&view, parent))
     }
 
     /// Starts moving the right partition to the nodes of the left one, unless it is already there.

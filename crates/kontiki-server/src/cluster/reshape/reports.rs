@@ -20,15 +20,15 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Returns a report for each running replica of this node.
 pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
-    let capacity = *this.meters().capacity.lock();
+    let capacity = *this.meters.capacity.lock();
     let report = |group: &Group| {
-        let mut report = ReplicaReport::new(this.node(), Descriptor::clone(&group.descriptor()));
+        let mut report = ReplicaReport::new(this.node, Descriptor::clone(&group.descriptor()));
         report.has_state = group.reader().has_state();
         report.seal = group.reader().seal();
         let figures = this.meters.figures(group.partition(), group.descriptor().epoch.bounds).filter(|_| group.is_leader());
         report.figures = figures.map(|figures| with_usable_split_keys(figures, &report.descriptor.range));
         report.capacity = Some(capacity);
-        report.is_requested_leader = this.leader_placement().is_requested(group);
+        report.is_requested_leader = this.leaders.is_requested(group);
         let checks = group.reader().check_state();
         report.checked_ms = Some(checks.completed_ms).filter(|ms| *ms > 0);
         report.finding = checks.finding.as_ref().map(|(finding, _)| finding.clone());

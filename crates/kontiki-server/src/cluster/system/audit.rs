@@ -59,7 +59,7 @@ async fn write_if(
     mut conditions: Vec<Condition<Bytes>>,
     mut ops: Vec<Op<Bytes>>,
 ) -> Result<bool, CallError> {
-    if this.level().allows(Level::ACCESS) {
+    if this.level.allows(Level::ACCESS) {
         let reader = system.reader().clone();
         let number = this.disk.blocking(move || last_audit_row(&reader)).await?? + 1;
         let (is_next, row) = append_audit(&AuditRow { number, at_ms: this.wall_ms(), user: user.into(), change: change.into() });
@@ -76,7 +76,7 @@ async fn write_if(
 
 /// Writes an audit row without an accompanying change. This node must lead the system partition.
 pub(crate) async fn record(this: &ThisNode, user: &str, change: &str) -> Result<(), CallError> {
-    this.level().check(Level::ACCESS)?;
+    this.level.check(Level::ACCESS)?;
     write_completed(this, &system_write::leading(this, PartitionId::SYSTEM)?, (user, change), Vec::new()).await
 }
 
@@ -90,17 +90,16 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut rows: mpsc::Recei
             }
         }
     };
-    this.stopping().run_until_cancelled(all).await;
+    this.stopping.run_until_cancelled(all).await;
 }
 
 async fn deliver(this: &ThisNode, peers: &Peers, row: &(String, String)) -> bool {
     if matches!(timeout(RECORD_TIMEOUT, record(this, &row.0, &row.1)).await, Ok(Ok(()))) {
         return true;
     }
-    let holders = this.map_copy().current().get(PartitionId::SYSTEM).map(|system| system.replicas.clone());
+    let holders = this.map.current().get(PartitionId::SYSTEM).map(|system| system.replicas.clone());
     for holder in holders.unwrap_or_default() {
-        if holder.node != this.node() && peers.record(this.own.identity(), holder.node, row.clone(), RECORD_TIMEOUT).await.is_ok()
-        {
+        if holder.node != this.node && peers.record(this.own.identity(), holder.node, row.clone(), RECORD_TIMEOUT).await.is_ok() {
             return true;
         }
     }

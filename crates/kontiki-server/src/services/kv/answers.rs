@@ -112,7 +112,7 @@ struct Answered {
 
 impl Work {
     fn new(service: KvService, requests: Calls, messages: PollSender<Message>) -> Self {
-        let stopping = Box::pin(service.local.this().stopping().clone().cancelled_owned());
+        let stopping = Box::pin(service.local.this().stopping.clone().cancelled_owned());
         Self {
             service: Arc::new(service),
             requests,
@@ -153,7 +153,7 @@ impl Work {
     /// Reads and starts calls while there is room.
     fn take_on(&mut self, cx: &mut Context<'_>) {
         if self.reading && self.stopping.as_mut().poll(cx).is_ready() {
-            let why = format!("{} is stopping; ask another node", self.service.local.this().node());
+            let why = format!("{} is stopping; ask another node", self.service.local.this().node);
             self.read_no_more(Some(failed(CallError::unavailable(why))));
         }
         while self.reading && (self.has_room() || self.requests.is_within_call()) {

@@ -115,7 +115,7 @@ impl KvService {
             let level = convert::read_level(request.level).map_err(failed)?;
             let (client, _place) = self.forward(space, time)?;
             let seen = Box::pin(client.get_with(request.key, level)).await.map_err(client_failed)?;
-            let header = Some(header_with_token(self.local.this().node(), &seen.token, seen.age_ms));
+            let header = Some(header_with_token(self.local.this().node, &seen.token, seen.age_ms));
             Ok(v1::GetResponse { header, row: seen.value.map(convert::user_row) })
         })
         .await
@@ -138,7 +138,7 @@ impl KvService {
             let level = convert::read_level(request.level).map_err(failed)?;
             let (client, _place) = self.forward(space, time)?;
             let seen = Box::pin(lookups(&client, space.id(), request.keys, level)).await.map_err(client_failed)?;
-            let header = Some(header_with_token(self.local.this().node(), &seen.token, seen.age_ms));
+            let header = Some(header_with_token(self.local.this().node, &seen.token, seen.age_ms));
             Ok(v1::BatchGetResponse { header, lookups: seen.value })
         })
         .await
@@ -171,7 +171,7 @@ impl KvService {
                 return Ok(convert::delete_response(self.answerer(route), &reply));
             }
             let ((_, reply), header) = Box::pin(self.write_anywhere(asked.body.into(), time)).await?;
-            let from = Answerer { node: self.local.this().node(), partition: Default::default() };
+            let from = Answerer { node: self.local.this().node, partition: Default::default() };
             Ok(v1::DeleteResponse { header: Some(header), ..convert::delete_response(from, &reply) })
         })
         .await
@@ -212,10 +212,7 @@ impl KvService {
             }
             let (client, _place) = self.forward(space, time)?;
             let unchanged = Box::pin(client.validate(asked.body)).await.map_err(client_failed)?;
-            Ok(v1::ValidateResponse {
-                header: Some(header_with_token(self.local.this().node(), &Token::default(), 0)),
-                unchanged,
-            })
+            Ok(v1::ValidateResponse { header: Some(header_with_token(self.local.this().node, &Token::default(), 0)), unchanged })
         })
         .await
     }
@@ -271,7 +268,7 @@ impl KvService {
                 Box::pin(client.clock(request.key, level)).await
             };
             let seen = seen.map_err(client_failed)?;
-            Ok(v1::ClockResponse { header: Some(header_with_token(self.local.this().node(), &seen.token, seen.age_ms)) })
+            Ok(v1::ClockResponse { header: Some(header_with_token(self.local.this().node, &seen.token, seen.age_ms)) })
         })
         .await
     }

@@ -34,11 +34,11 @@ pub(super) fn paced<T: Send + 'static>(
             let room = tokio::select! {
                 biased;
                 Ok(room) = sender.reserve() => room,
-                retry = this.admission().evicted() => return Err(failed(retry)),
+                retry = this.admission.evicted() => return Err(failed(retry)),
             };
 
             while place.is_none() {
-                match this.admission().forward_in(this.tenants(), namespace) {
+                match this.admission.forward_in(&this.access.tenants, namespace) {
                     Ok(again) => place = Some(again),
                     Err(_) => sleep(RETRY_AFTER).await,
                 }

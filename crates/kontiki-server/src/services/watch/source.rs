@@ -84,7 +84,7 @@ impl Sources {
         let token_bytes =
             if let Some(v1::create_watch::From::Mark(resume_token)) = &create.from { resume_token.len() } else { 0 };
         let permit =
-            local.this().feeds().admit_unrouted(token_bytes / SLOT_BYTES + if create.in_order { ORDERED_SLOTS } else { 1 })?;
+            local.this().feeds.admit_unrouted(token_bytes / SLOT_BYTES + if create.in_order { ORDERED_SLOTS } else { 1 })?;
         let to_update = move |Update { events, mark: resume_token, age, restarts, .. }| {
             let _held = &permit;
             let complete_at = age.and_then(|age| Instant::now().checked_sub(age));

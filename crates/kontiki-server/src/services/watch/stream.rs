@@ -71,8 +71,8 @@ impl Watches {
             let requests = self.requests.as_mut();
             tokio::select! {
                 biased;
-                () = this.stopping().cancelled() => {
-                    return Err(error::to_status(&CallError::unavailable(format!("{} is stopping; watch at another node", this.node()))));
+                () = this.stopping.cancelled() => {
+                    return Err(error::to_status(&CallError::unavailable(format!("{} is stopping; watch at another node", this.node))));
                 }
                 Some(request) = async { Some(requests?.next().await) } => match request {
                     Some(request) => self.take(request?).map_err(|reject| error::to_status(&reject.into()))?,

@@ -18,11 +18,11 @@ pub(crate) fn own_problems(this: &ThisNode) -> NodeProblems {
     problems.extend(too_few_replicas(this).or_else(|| single_replicas(this)));
     problems.extend(stale_rules(this));
     problems.extend(stopped_loops(this));
-    problems.extend(few_node_ids(this.map_copy().current().nodes.len()));
+    problems.extend(few_node_ids(this.map.current().nodes.len()));
     problems.extend(this.problems.of_ports());
 
-    let backups = this.metrics().backups();
-    let mut own = backups.with_findings(NodeProblems::new(this.node(), problems, this.wall_ms(), backups.get_ms()));
+    let backups = this.metrics.backups();
+    let mut own = backups.with_findings(NodeProblems::new(this.node, problems, this.wall_ms(), backups.get_ms()));
     own.links = this.links().report();
     own.certificate_due_ms = this.access.certificate_due_ms();
     own.elections = this.problems.elections();
@@ -31,17 +31,17 @@ pub(crate) fn own_problems(this: &ThisNode) -> NodeProblems {
 
 /// The message of a panic may quote a key, so only the log has it.
 fn stopped_loops(this: &ThisNode) -> Option<Problem> {
-    let names = Some(this.loops().stopped()).filter(|names| !names.is_empty())?;
-    let summary = format!("a panic has ended background work on {}: {}", this.node(), names.join(", "));
+    let names = Some(this.loops.stopped()).filter(|names| !names.is_empty())?;
+    let summary = format!("a panic has ended background work on {}: {}", this.node, names.join(", "));
     let remedy = "restart the node, and report the panic in its log as a bug";
-    Some(Problem::new(code::LOOP_STOPPED, Severity::Warning, summary, remedy).on(this.node()))
+    Some(Problem::new(code::LOOP_STOPPED, Severity::Warning, summary, remedy).on(this.node))
 }
 
 fn stale_rules(this: &ThisNode) -> Option<Problem> {
-    this.authorizer.check_rules_age().err().filter(|_| this.access().is_closed())?;
-    let summary = format!("{} refuses its users, because its access rules are older than --rules-max-age", this.node());
+    this.authorizer.check_rules_age().err().filter(|_| this.access.is_closed())?;
+    let summary = format!("{} refuses its users, because its access rules are older than --rules-max-age", this.node);
     let remedy = "let it reach the leader of the system partition";
-    Some(Problem::new(code::PORT_UNAVAILABLE, Severity::Critical, summary, remedy).on(this.node()))
+    Some(Problem::new(code::PORT_UNAVAILABLE, Severity::Critical, summary, remedy).on(this.node))
 }
 
 /// Compares the partitions with their replication factors, which the leader of the system partition knows best. A store that
@@ -90,7 +90,7 @@ pub(crate) fn commands_to_set_replicas(
     with_cluster: bool,
     namespaces: impl IntoIterator<Item = NamespaceId>,
 ) -> Option<String> {
-    let policy = this.access().policy();
+    let policy = this.access.policy();
     let live = namespaces.into_iter().filter_map(|id| policy.namespaces().get(id)).filter(|one| one.gone_at_ms.is_none());
     let of_namespaces = live.map(|one| format!("`kontiki replicas set {replicas} -n {}`", one.name));
     let of_cluster = with_cluster.then(|| format!("`kontiki replicas set {replicas}`"));

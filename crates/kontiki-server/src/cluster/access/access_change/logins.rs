@@ -16,10 +16,10 @@ use crate::state::this_node::ThisNode;
 
 /// Like [`super::change`], for etcd's accounts and roles. A change that has no effect is not written.
 pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &LoginChange, after: u64) -> Result<u64, CallError> {
-    this.level().check(Level::LOGINS)?;
-    let _one_at_a_time = this.access().changing.lock().await;
+    this.level.check(Level::LOGINS)?;
+    let _one_at_a_time = this.access.changing.lock().await;
     let system = newest(this).await?;
-    let policy = Arc::clone(&this.access().policy());
+    let policy = Arc::clone(&this.access.policy());
     this.authorizer.authorize(origin, "Access/ChangeLogins", Need::Admin)?;
     let before = policy.rules();
 
@@ -35,7 +35,7 @@ pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &Log
     let is_changed = change.apply(&mut logins, &mut rules, token_key)?;
     let map = this.system.read(&system).await?.map;
     let mut conditions = Vec::new();
-    if matches!(change, LoginChange::Enable | LoginChange::Protect | LoginChange::MayProtect) && !this.access().is_protected() {
+    if matches!(change, LoginChange::Enable | LoginChange::Protect | LoginChange::MayProtect) && !this.access.is_protected() {
         check_enabling(this, origin, &map, *change != LoginChange::Enable).await?;
         conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });
     }

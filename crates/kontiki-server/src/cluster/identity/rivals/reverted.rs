@@ -33,12 +33,12 @@ pub(super) struct Reverted {
 
 impl Reverted {
     pub(super) async fn look(&mut self, this: &ThisNode) {
-        let map = this.map_copy().current();
-        let others: Vec<_> = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node()).collect();
+        let map = this.map.current();
+        let others: Vec<_> = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node).collect();
         self.older.retain(|id, _| others.iter().any(|node| node.id == *id));
         let mut asked = Vec::new();
         for node in others.iter().copied() {
-            let is_unseen = !self.compared.contains(&node.id) && this.map_copy().remembered(node.id).is_some();
+            let is_unseen = !self.compared.contains(&node.id) && this.map.remembered(node.id).is_some();
             // This node refuses the messages of older copies, so it cannot become ready under their leadership.
             if is_unseen || self.older.contains_key(&node.id) || !this.standing.is_ready() {
                 asked.push(
@@ -50,7 +50,7 @@ impl Reverted {
             self.compare(this, node, &status);
         }
         self.report(this);
-        if self.older.is_empty() && !others.is_empty() && this.level().allows(Level::MEMBERSHIP) && !this.standing.is_excluded() {
+        if self.older.is_empty() && !others.is_empty() && this.level.allows(Level::MEMBERSHIP) && !this.standing.is_excluded() {
             self.keep(this, &others).await;
         }
     }
@@ -58,7 +58,7 @@ impl Reverted {
     fn compare(&mut self, this: &ThisNode, known: &NodeInfo, status: &NodeStatus) {
         let id = known.id;
         let nonce = status.node.incarnation.nonce;
-        let mut starts = this.map_copy().remembered(id).into_iter().chain([known.incarnation]);
+        let mut starts = this.map.remembered(id).into_iter().chain([known.incarnation]);
         let is_older = self.older.remove(&id) == Some(nonce)
             || (status.node.store == known.store && starts.any(|start| status.is_older_copy_of(start)));
         self.older.extend((is_older && status.fault.is_none()).then_some((id, nonce)));
@@ -66,7 +66,7 @@ impl Reverted {
     }
 
     async fn keep(&mut self, this: &ThisNode, others: &[&NodeInfo]) {
-        let known = |id| this.map_copy().member(id).and_then(|member| Some((id, (member.store?, member.incarnation))));
+        let known = |id| this.map.member(id).and_then(|member| Some((id, (member.store?, member.incarnation))));
         let now: Remembered = others.iter().filter_map(|node| known(node.id)).collect();
         let nonces = |peers: &Remembered| peers.values().map(|(_, start)| start.nonce).collect::<Vec<_>>();
         let is_due = self

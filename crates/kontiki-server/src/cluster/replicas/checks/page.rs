@@ -27,7 +27,7 @@ pub(super) const MALFORMED_RECORD: &str = "a record is wrong";
 /// Returns the digest of one page, read from the view of the engine that the replica took when the check began.
 pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageReply, CallError> {
     let partition = request.partition;
-    let node = this.node();
+    let node = this.node;
     let held = this.replicas.groups().zip(this.replicas.get(partition).filter(|group| group.replica() == request.replica));
     let missing = || CallError::unavailable(format!("replica {} of {partition} is not open on {node}", request.replica));
     let (groups, group) = held.ok_or_else(missing)?;

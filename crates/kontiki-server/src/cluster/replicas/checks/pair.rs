@@ -22,7 +22,7 @@ pub(super) async fn run(this: &ThisNode) {
     let mut stuck_since: BTreeMap<_, Instant> = BTreeMap::new();
     loop {
         sleep(LOOK_EVERY).await;
-        let mut stuck = if this.fitness().unfit(this.node()).is_empty() { Vec::new() } else { this.replicas.all() };
+        let mut stuck = if this.fitness.unfit(this.node).is_empty() { Vec::new() } else { this.replicas.all() };
         stuck.retain(|group| group.is_leader() && damaged_partner(this, &group.descriptor()).is_some());
         stuck_since.retain(|partition, _| stuck.iter().any(|group| group.partition() == *partition));
         for group in stuck {
@@ -42,7 +42,7 @@ pub(super) async fn run(this: &ThisNode) {
 
 /// Whether two nodes are damaged that can recover. One that holds the only replica of a partition cannot.
 fn has_two_to_repair(this: &ThisNode) -> bool {
-    let map = this.map_copy().current();
+    let map = this.map.current();
     let is_sole =
         |node| map.partitions.iter().any(|one| one.replicas.iter().all(|replica| replica.node == node || !replica.votes()));
     map.nodes.iter().filter(|node| is_damaged(this, node.id) && !is_sole(node.id)).count() >= 2
@@ -50,10 +50,10 @@ fn has_two_to_repair(this: &ThisNode) -> bool {
 
 /// Returns the other of two voters if its node is damaged, and no sound node is getting a replica.
 fn damaged_partner(this: &ThisNode, descriptor: &Descriptor) -> Option<ReplicaId> {
-    let others = || descriptor.replicas.iter().filter(|replica| replica.node != this.node());
+    let others = || descriptor.replicas.iter().filter(|replica| replica.node != this.node);
     let [partner] = others().filter(|replica| replica.votes()).collect::<Vec<_>>()[..] else { return None };
     let are_damaged = others().all(|replica| is_damaged(this, replica.node));
-    (are_damaged && partner.role == Role::Voter && !this.fitness().own().is_damaged).then_some(partner.id)
+    (are_damaged && partner.role == Role::Voter && !this.fitness.own().is_damaged).then_some(partner.id)
 }
 
 async fn remove_partner(this: &ThisNode, group: &Group) -> Result<(), CallError> {

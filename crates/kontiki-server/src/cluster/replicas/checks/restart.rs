@@ -39,7 +39,7 @@ pub(super) async fn run(this: &ThisNode) {
     loop {
         let is_watching = !restarted.is_empty() || has_work;
         sleep(if is_watching { LOOK_EVERY } else { RETRY_MIN }).await;
-        if !this.level().allows(Level::REPLICA_CHECKS) {
+        if !this.level.allows(Level::REPLICA_CHECKS) {
             continue;
         }
 
@@ -88,9 +88,9 @@ fn is_starting(this: &ThisNode, restarted: &BTreeMap<PartitionId, u64>, failed: 
 }
 
 fn all_voters_respond(this: &ThisNode, group: &Group) -> bool {
-    let answered = this.round_trips().answered();
+    let answered = this.round_trips.answered();
     let descriptor = group.descriptor();
-    let mut others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != this.node());
+    let mut others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != this.node);
     others.all(|replica| answered.get(&replica.node) == Some(&true))
 }
 

@@ -112,7 +112,7 @@ struct Comparison<'a> {
 
 /// Checks the span that begins at the position `from`. Fails if one of the voters does not answer.
 pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pace) -> Result<CheckedSpan, CallError> {
-    let stopped = || CallError::unavailable(format!("{} has stopped", this.node()));
+    let stopped = || CallError::unavailable(format!("{} has stopped", this.node));
     let descriptor = group.descriptor();
     let until = Instant::now() + pace.time;
     let page_bytes = pace.page_bytes_max.min(this.replicas.groups().ok_or_else(stopped)?.check_page_bytes() * pace.page_units);
@@ -121,7 +121,7 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
         return Err(CallError::unavailable(format!("all replicas of {} are being moved", descriptor.id)));
     }
 
-    replicas.sort_by_key(|replica| replica.node != this.node());
+    replicas.sort_by_key(|replica| replica.node != this.node);
     let mut state = group.begin_check().await?;
     let started_ms = this.wall_ms();
     let comparison = Comparison { this, descriptor: &descriptor, replicas, begun: state.begun, page_bytes, pace };
