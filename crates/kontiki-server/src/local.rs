@@ -201,7 +201,7 @@ impl Local {
         let is_inline = share.is_some();
         let call = call(self.clone(), share);
         // A stopped node may have no threads left, and refuses the call at once.
-        if is_inline || self.this.stopping.is_cancelled() {
+        if is_inline || self.this.admission.is_closed() {
             return call;
         }
         let runtime = self.this.feeds.runtime.clone();
@@ -244,7 +244,7 @@ impl Local {
         mut work: Pin<&mut impl Future<Output = Result<T, CallError>>>,
         late: fn(String) -> CallError,
     ) -> Result<T, CallError> {
-        if self.this.stopping.is_cancelled() {
+        if self.this.admission.is_closed() {
             return Err(CallError::unavailable(format!("{} is stopping; ask another node", self.this.node)));
         }
 
@@ -591,11 +591,11 @@ impl Endpoint for Local {
     }
 
     fn contact(&self) -> Contact {
-        if self.this.stopping.is_cancelled() { Contact::Over } else { Contact::Answers }
+        if self.this.admission.is_closed() { Contact::Over } else { Contact::Answers }
     }
 
     fn is_reachable(&self) -> bool {
-        !self.this.stopping.is_cancelled()
+        !self.this.admission.is_closed()
     }
 
     fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {

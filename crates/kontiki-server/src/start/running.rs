@@ -270,11 +270,16 @@ impl Unstopped {
 impl Drop for Unstopped {
     fn drop(&mut self) {
         if !self.this.stopping.is_cancelled() {
-            self.this.stopping.cancel();
+            refuse_new_work(&self.this);
             self.aborting.cancel();
             release(&self.this);
         }
     }
+}
+
+fn refuse_new_work(this: &ThisNode) {
+    this.admission.close();
+    this.stopping.cancel();
 }
 
 impl Running {
@@ -290,7 +295,7 @@ impl Running {
         let stopping = runtime.spawn(async move {
             let _until_it_has_ended = leaving;
             let _ = timeout(self.this.network.allow(HAND_OVER_TIMEOUT, 6), self.hand_over()).await;
-            self.this.stopping.cancel();
+            refuse_new_work(&self.this);
             let _ = timeout(self.this.network.allow(FINISH_TIMEOUT, 2), self.idle()).await;
             // Do not flush if the data directory was deleted, moved or replaced. Another directory with the same file names may
             // have taken its place.
@@ -305,7 +310,7 @@ impl Running {
 
     /// Stops the node immediately, in the background. The handle completes when the directory has been released.
     pub(crate) fn abandon(self) -> JoinHandle<()> {
-        self.this.stopping.cancel();
+        refuse_new_work(&self.this);
         self.aborting.cancel();
         let leaving = ending::begin();
         self.runtime.clone().spawn(async move {

@@ -3,7 +3,7 @@
 //! messages bypass admission control, so that they never wait behind user load.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use kontiki_types::limits::SCAN_ROWS_MAX;
 use kontiki_types::read::{Changes, Scan};
@@ -27,6 +27,8 @@ pub(crate) type ForwardPlace = (OwnedSemaphorePermit, Option<Arc<()>>);
 /// The admission limits and their current usage.
 pub(crate) struct Admission {
     options: AdmissionOptions,
+    /// Set when the node begins to stop. Every call asks, and a cancellation token would take a lock.
+    is_closed: AtomicBool,
     reads: Slots,
     scans: Slots,
     write_bytes: Slots,
@@ -46,7 +48,17 @@ impl Admission {
         let paused_scans = PausedStreams::new(options.forwards_max);
         let inline_reads = InlineBudget::of(options.reads_max);
         let inline_write_bytes = InlineBudget::of(options.write_bytes_max);
-        Self { options, reads, scans, write_bytes, forwards, paused_scans, inline_reads, inline_write_bytes }
+        let is_closed = AtomicBool::new(false);
+        Self { options, is_closed, reads, scans, write_bytes, forwards, paused_scans, inline_reads, inline_write_bytes }
+    }
+
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+    }
+
+    /// Returns whether the node is stopping, and must refuse new calls.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
     }
 
     /// Admits a read.
