@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kontiki_applications::{Application, Deployment, Figures, Identity, Jobs, Shop, Size};
 use kontiki_checker::history::{Operation, Outcome};
 use kontiki_client::Client;
 use kontiki_tests::checks::kept::Rows;
@@ -21,7 +22,7 @@ use kontiki_tests::load::{self, Load};
 use kontiki_tests::processes::{Cluster, DEADLINE};
 use kontiki_tests::program;
 use kontiki_tests::progress::{all_led, caught_up, level_risen, statuses};
-use kontiki_types::{Level, NodeId, PartitionId};
+use kontiki_types::{Error, Level, NodeId, PartitionId};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Child;
 use tokio::task::JoinHandle;
@@ -35,6 +36,8 @@ const PARTITIONS: [u64; 4] = [1, 2, 3, 4];
 const ASK_EVERY: Duration = Duration::from_millis(50);
 /// The number of acknowledged writes to wait for at each stage of the upgrade.
 const WRITES: u64 = 300;
+/// The level of the releases that the applications are tried with. The first release has neither transactions nor leases.
+const APPLICATIONS_LEVEL: Level = Level(16);
 /// The exit code for errors in a data directory.
 const STORAGE: i32 = 5;
 
@@ -100,6 +103,34 @@ async fn call(old: PathBuf, endpoints: String, stopping: Arc<AtomicBool>) -> Row
     rows
 }
 
+/// One instance of an application, which uses the current client library.
+struct Running<A: Application> {
+    deployment: Arc<Deployment<A>>,
+    instance: JoinHandle<Result<Figures, Error>>,
+}
+
+impl<A: Application> Running<A> {
+    async fn start(client: &Client) -> Self {
+        let began = Instant::now();
+        let size = Size { scale: 1, ranges_max: 16 };
+        let installed = Deployment::install(client, size, Arc::new(move || began.elapsed()), 1).await;
+        let deployment = installed.unwrap_or_else(|error| panic!("{}: {error}", A::NAME));
+
+        let instance = tokio::spawn(Arc::clone(&deployment).serve(client.with_timeout(DEADLINE)));
+        Self { deployment, instance }
+    }
+
+    /// Checks that no request has failed, and that all answers and data are those of the model.
+    async fn end(self, client: &Client) {
+        self.deployment.stop();
+        let figures = self.instance.await.expect("it ends").unwrap_or_else(|error| panic!("{}: {error}", A::NAME));
+        println!("{}: {figures:?}", A::NAME);
+        assert!(figures.commits > 0 && figures.errors.is_empty(), "{}: {figures:?}", A::NAME);
+
+        self.deployment.check(client).await.unwrap_or_else(|error| panic!("{}: {error}", A::NAME));
+    }
+}
+
 /// Restarts a node with another program, while the other nodes keep running.
 pub(crate) async fn change(cluster: &mut Cluster, client: &Client, id: u64, program: &Path) {
     let node = cluster.node(id);
@@ -137,6 +168,14 @@ pub(crate) async fn led_by(load: &Load, id: u64) {
 async fn levels(client: &Client) -> Vec<Level> {
     let statuses = statuses(client).await.unwrap_or_else(|why| panic!("{why}"));
     statuses.values().map(|status| status.cluster_level).collect()
+}
+
+async fn newest_level_reached(client: &Client) {
+    let until = Instant::now() + DEADLINE;
+    while levels(client).await != [Level::NEWEST; 3] {
+        assert!(Instant::now() < until, "the level does not rise: {:?}", levels(client).await);
+        sleep(ASK_EVERY).await;
+    }
 }
 
 /// Checks that no call failed. Graceful restarts must be invisible to a client that retries.
@@ -186,11 +225,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
     }
 
     change(&mut cluster, &load.client, 2, &new).await;
-    let until = Instant::now() + DEADLINE;
-    while levels(&load.client).await != [Level::NEWEST; 3] {
-        assert!(Instant::now() < until, "the level does not rise: {:?}", levels(&load.client).await);
-        sleep(ASK_EVERY).await;
-    }
+    newest_level_reached(&load.client).await;
     println!("the cluster is at level {}", Level::NEWEST);
     load.writes(WRITES).await;
 
@@ -207,6 +242,41 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
     let rows = others.end().await;
     println!("{} rows were put by clients of the released program", rows.len());
     nothing_failed(&load.end_beside(&rows).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs the released program: make upgrade"]
+async fn applications_run_through_an_upgrade_and_a_rollback() {
+    let old = released();
+    let new = program::kontiki();
+    let mut cluster = Cluster::prepare(3, load::cuts());
+    for id in 1..=3 {
+        cluster.node(id).run_by(&old);
+    }
+    cluster.start_all();
+    cluster.all_ready().await;
+    let load = Load::start_light(&cluster).await;
+    let old_level = level_risen(&load.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
+    if old_level < APPLICATIONS_LEVEL {
+        return println!("the applications need level {APPLICATIONS_LEVEL}, and this release has level {old_level}");
+    }
+
+    let shop = Running::<Shop>::start(&load.client).await;
+    let identity = Running::<Identity>::start(&load.client).await;
+    let jobs = Running::<Jobs>::start(&load.client).await;
+    for (id, program) in [(1, &new), (2, &new), (2, &old), (1, &old), (3, &new), (1, &new)] {
+        change(&mut cluster, &load.client, id, program).await;
+        led_by(&load, id).await;
+        assert_eq!(levels(&load.client).await, [old_level; 3], "a node of the released program is left");
+    }
+
+    change(&mut cluster, &load.client, 2, &new).await;
+    newest_level_reached(&load.client).await;
+    load.writes(WRITES).await;
+
+    shop.end(&load.client).await;
+    identity.end(&load.client).await;
+    jobs.end(&load.client).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
 //! The tests of the simulator, as one program.
 
+mod applications;
 mod budgets;
 mod deployments;
 mod distance;

@@ -1,0 +1,197 @@
+//! Runs three applications, each with an instance beside the leader, one beside a follower and a remote one.
+//!
+//! Without faults, a run is compared with recorded figures, so that a change which starves one place fails here. If a change
+//! makes the figures better, or worse for a good reason, copy the printed ones into this file.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use kontiki_applications::{Application, Deployment, Figures, Identity, Jobs, Shop, Size};
+use kontiki_client::Client;
+use kontiki_testing::dice::Dice;
+use kontiki_testing::{Cluster, Machine, Outcome};
+use kontiki_types::{Error, NodeId};
+use tokio::time::sleep;
+
+const PLACES: [&str; 3] = ["beside the leader", "beside a follower", "remote"];
+const CALM_FOR: Duration = Duration::from_secs(10);
+const FAULTS: u64 = 5;
+
+/// For each place: commits, runs, and the slowest call in ms of simulated time.
+type Recorded = [(u64, u64, u64); 3];
+
+const SHOP: Recorded = [(313, 338, 12), (272, 485, 175), (122, 375, 2266)];
+const IDENTITY: Recorded = [(330, 332, 8), (310, 316, 85), (302, 317, 399)];
+const JOBS: Recorded = [(319, 319, 7), (324, 324, 76), (342, 342, 107)];
+
+/// Where the runs with faults split the data, so that their transactions span partitions.
+const SPLIT_KEYS: [&str; 6] =
+    ["identity/grants-05", "identity/users/.r", "jobs/j", "jobs/mail/.queue/jobs/32", "shop/e", "shop/p"];
+
+async fn install<A: Application>(cluster: &Cluster, scale: u64) -> Outcome<Arc<Deployment<A>>> {
+    let size = Size { scale, ranges_max: u64::MAX };
+    let clock = cluster.clone();
+    let clock = Arc::new(move || clock.now());
+    let seed = cluster.seed();
+
+    let leader = cluster.leader_of(A::NAME).await?;
+    Ok(cluster.on(leader, async move |node| Deployment::install(&node.client(), size, clock, seed).await).await??)
+}
+
+/// Runs an instance in a node's process. The outer error means that the process is not running, or has died.
+async fn embedded<A: Application>(
+    cluster: &Cluster,
+    node: NodeId,
+    deployment: &Arc<Deployment<A>>,
+) -> Result<Result<Figures, Error>, Error> {
+    let deployment = Arc::clone(deployment);
+    cluster.on(node, move |node| deployment.serve(node.client())).await
+}
+
+fn run_without_faults<A: Application>(scale: u64) -> [Figures; 3] {
+    let builder = Cluster::builder().options(|options| options.balance = false).within(Duration::from_secs(900));
+    builder.run(async move |cluster| {
+        let deployment = install::<A>(&cluster, scale).await?;
+        let client = cluster.client().await?;
+        let leader = cluster.leader_of(A::NAME).await?;
+
+        let stop = async {
+            sleep(CALM_FOR).await;
+            deployment.stop();
+        };
+        let (beside_leader, beside_follower, remote, ()) = tokio::join!(
+            embedded(&cluster, leader, &deployment),
+            embedded(&cluster, cluster.others(leader)[0], &deployment),
+            Arc::clone(&deployment).serve(client.clone()),
+            stop
+        );
+        let figures = [beside_leader??, beside_follower??, remote?];
+
+        for (place, seen) in PLACES.iter().zip(&figures) {
+            println!("{} {place}: ({}, {}, {})", A::NAME, seen.commits, seen.runs, seen.slowest.as_millis());
+            assert!(seen.errors.is_empty(), "requests have failed {place}: {:?}", seen.errors);
+        }
+        deployment.check(&client).await?;
+        Ok(figures)
+    })
+}
+
+/// The margins let any seed pass, because any change to the order of tasks acts like a new seed.
+fn assert_not_worse<A: Application>(recorded: Recorded) {
+    let figures = run_without_faults::<A>(1);
+    for ((place, seen), (commits, runs, slowest_ms)) in PLACES.iter().zip(figures).zip(recorded) {
+        assert!(seen.commits >= commits * 4 / 5, "{} commits {place}, and {commits} are recorded", seen.commits);
+        assert!(seen.runs <= runs * 3 / 2, "{} runs {place}, and {runs} are recorded", seen.runs);
+
+        let recorded = Duration::from_millis(slowest_ms);
+        let limit = 3 * recorded + Duration::from_millis(250);
+        assert!(seen.slowest <= limit, "the slowest call {place} took {:?}, and {recorded:?} is recorded", seen.slowest);
+    }
+}
+
+/// Injects one fault at a time, and repairs it. Every second one hits the leader of the application's journal.
+async fn inject_faults(cluster: &Cluster, client: &Client, name: &str) -> Outcome<()> {
+    let mut dice = Dice::of(cluster.seed(), name);
+    let mut kinds: Vec<u64> = (0..FAULTS).collect();
+    kinds.rotate_left(dice.below(FAULTS) as usize);
+
+    for (round, kind) in kinds.into_iter().enumerate() {
+        sleep(Duration::from_millis(dice.between(500, 1500))).await;
+        let split_keys: Vec<_> = SPLIT_KEYS.into_iter().filter(|key| key.starts_with(name)).collect();
+        if let Some(key) = split_keys.get(round) {
+            client.split_at(*key).await?;
+        }
+
+        let leader = cluster.leader_of(format!("{name}/journal/")).await?;
+        let node = if round % 2 == 0 { leader } else { *dice.pick(&cluster.others(leader)) };
+        match kind {
+            0 => cluster.crash(node).await?,
+            1 => cluster.power_cut(node).await?,
+            2 => cluster.isolate(node).await?,
+            3 => cluster.partition_one_way(cluster.nodes(), [Machine::Test]).await?,
+            _ => cluster.blackout().await,
+        }
+
+        sleep(Duration::from_millis(dice.between(500, 3000))).await;
+        cluster.heal().await;
+        cluster.restart_all().await;
+        cluster.ready().await?;
+    }
+    sleep(Duration::from_secs(2)).await;
+    Ok(())
+}
+
+fn run_with_faults<A: Application>(seed: u64, scale: u64) {
+    Cluster::builder().seed(seed).within(Duration::from_secs(900)).run(async move |cluster| {
+        let deployment = install::<A>(&cluster, scale).await?;
+        let client = cluster.client().await?;
+
+        // An instance starts again with its node. A short timeout lets the faults make requests ambiguous.
+        let restarting = async |node| loop {
+            match embedded(&cluster, node, &deployment).await {
+                Ok(figures) => break figures,
+                Err(_) => sleep(Duration::from_millis(100)).await,
+            }
+        };
+        let remote = Arc::clone(&deployment).serve(client.with_timeout(Duration::from_secs(1)));
+        let faults = async {
+            let injected = inject_faults(&cluster, &client, A::NAME).await;
+            deployment.stop();
+            injected
+        };
+        let (embedded, remote, injected) =
+            tokio::join!(try_join_all(cluster.nodes().into_iter().map(restarting)), remote, faults);
+        injected?;
+
+        for figures in embedded?.into_iter().chain([remote?]) {
+            assert!(figures.commits > 0, "an instance has not recovered: {figures:?}");
+        }
+        Ok(deployment.check(&client).await?)
+    });
+}
+
+#[test]
+fn the_shop_is_as_fast_as_recorded() {
+    assert_not_worse::<Shop>(SHOP);
+}
+
+#[test]
+fn the_identity_provider_is_as_fast_as_recorded() {
+    assert_not_worse::<Identity>(IDENTITY);
+}
+
+#[test]
+fn the_job_runner_is_as_fast_as_recorded() {
+    assert_not_worse::<Jobs>(JOBS);
+}
+
+#[test]
+fn the_shop_matches_its_model_under_faults() {
+    run_with_faults::<Shop>(1, 1);
+}
+
+#[test]
+fn the_identity_provider_matches_its_model_under_faults() {
+    run_with_faults::<Identity>(2, 1);
+}
+
+#[test]
+fn the_job_runner_matches_its_model_under_faults() {
+    run_with_faults::<Jobs>(3, 1);
+}
+
+#[test]
+#[ignore = "takes minutes; `make drill NAME=applications`"]
+#[allow(clippy::disallowed_methods, reason = "the drill chooses the seed")]
+fn the_applications_run_with_ten_times_their_rows() {
+    let seed = std::env::var("FIRST_SEED").map_or(100, |text| text.parse().expect("a number"));
+
+    run_without_faults::<Shop>(10);
+    run_without_faults::<Identity>(10);
+    run_without_faults::<Jobs>(10);
+
+    run_with_faults::<Shop>(seed, 10);
+    run_with_faults::<Identity>(seed, 10);
+    run_with_faults::<Jobs>(seed, 10);
+}
