@@ -130,7 +130,7 @@ impl Local {
             Stage::Engine => self.engine_trouble(),
             Stage::Confirm => {
                 let map = self.this.map.current();
-                let trips = self.this.round_trips.all();
+                let trips = self.this.peers.round_trips_us();
                 let others = map.get(partition).into_iter().flat_map(|descriptor| &descriptor.replicas);
                 let trip = |node: NodeId| match trips.get(&node) {
                     Some(us) => format!("round trip to {node} {}", Millis::from(Duration::from_micros(*us))),
@@ -146,7 +146,7 @@ impl Local {
     /// Returns a clause with a peer's round-trip time and fsync latency as measured by pings, to be appended to a sentence about
     /// that peer. The clause is empty if these figures are unknown.
     fn about(&self, peer: NodeId) -> String {
-        let Some((trip, fsync)) = self.this.round_trips.of(peer) else { return String::new() };
+        let Some((trip, fsync)) = self.this.peers.latencies(peer) else { return String::new() };
         format!(", its round trip is {} and its fsync {}", Millis::from(trip), Millis::from(fsync))
     }
 

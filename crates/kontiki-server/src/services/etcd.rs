@@ -75,7 +75,7 @@ impl Host for EtcdHost {
     }
 
     fn is_silent(&self, node: NodeId) -> bool {
-        self.0.round_trips.answered().get(&node) == Some(&false)
+        self.0.peers.answered().get(&node) == Some(&false)
     }
 
     fn count(&self, method: &'static str, result: &Result<(), Status>) {

@@ -18,8 +18,8 @@ use super::implement::implement;
 use super::origin;
 use crate::cluster::replicas::replica;
 use crate::cluster::system::audit;
-use crate::state::fitness::Condition;
 use crate::state::origin::Origin;
+use crate::state::peers::Condition;
 use crate::state::this_node::ThisNode;
 use crate::transport::{Peers, from_wire, store_from_wire, to_status, to_wire};
 
@@ -111,7 +111,7 @@ implement!(
                 return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));
             }
             self.this.network.note_reached();
-            self.this.links().note_pinged(NodeId(asked.from_node_id));
+            self.this.peers.note_pinged(NodeId(asked.from_node_id));
             let fsync_us = self.this.replicas.groups().map_or(0, |groups| groups.fsync_us());
             let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
             let distrust = is_encrypted
@@ -125,7 +125,7 @@ implement!(
             let rules_age_ms = self.this.system.rules_age().map(|age| age.as_millis() as u64 + 1);
             let rules_version = self.this.access.version();
             let Condition { is_full, is_damaged } = self.this.fitness.own();
-            let unreached_node_ids = self.this.links().unreached().iter().map(|node| node.0).collect();
+            let unreached_node_ids = self.this.peers.unreached().iter().map(|node| node.0).collect();
             Ok(Response::new(v1::PingResponse {
                 fsync_us,
                 rules_age_ms,

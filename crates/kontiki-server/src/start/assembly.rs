@@ -156,6 +156,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         own,
         network,
         standing: Arc::new(standing),
+        peers: Arc::default(),
         map: links.map.clone(),
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),
@@ -170,14 +171,12 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         started: Instant::now(),
         loops,
         leaders: Default::default(),
-        round_trips: Default::default(),
         transactions: Default::default(),
         repartitioning: Default::default(),
         meters: Default::default(),
         usage: Default::default(),
         fitness: Default::default(),
         problems: Arc::new(Problems::new(member.identity.node)),
-        links: Default::default(),
         requested_check: Default::default(),
     };
 

@@ -1,14 +1,12 @@
 //! This node's TLS layer (`Guard`), its copy of the access rules, and when that copy was last known to be current.
 //! `cluster/access/rules.rs` keeps the copy up to date, and `authorizer.rs` authorizes calls with it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kontiki_tls::{Guard, Leaf, Own};
-use kontiki_types::NodeId;
 use kontiki_types::access::{Fingerprint, Mode, Policy, ROOT};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -35,8 +33,6 @@ pub(crate) struct Access {
     pub behind: Notify,
     /// Held by the leader of the system partition while it changes the rules.
     pub changing: tokio::sync::Mutex<()>,
-    /// The members that do not accept this node's certificate as a node certificate, and why.
-    pub distrusted: Mutex<BTreeMap<NodeId, String>>,
     pub refusals: Mutex<RefusalLog>,
     /// Enforces the quotas of the namespaces in the rules.
     pub tenants: Arc<Tenants>,
@@ -64,7 +60,6 @@ impl Access {
             kept: watch::Sender::new(rules.head.version),
             behind: Notify::new(),
             changing: tokio::sync::Mutex::default(),
-            distrusted: Mutex::default(),
             refusals: Mutex::default(),
             is_open: AtomicBool::new(rules.head.mode == Mode::Open && !policy.logins().enabled),
             policy: ArcSwap::from_pointee(policy),

@@ -286,10 +286,9 @@ impl Authorizer {
         Err(CallError::unavailable(format!("{} has not confirmed its rules within rules_max_age, {most:?}", self.node)))
     }
 
-    pub(super) fn access_status(&self) -> AccessStatus {
+    pub(super) fn access_status(&self, distrusted: Option<String>) -> AccessStatus {
         let access = &self.access;
         let own = self.access.own();
-        let distrusted = access.distrusted.lock().first_key_value().map(|(by, why)| format!("{by} says: {why}"));
         AccessStatus {
             has_tls: access.guard.is_some(),
             mode: access.policy().rules().head.mode,

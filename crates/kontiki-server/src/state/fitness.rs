@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
 use crate::state::connectivity::Connectivity;
+use crate::state::peers::{Condition, KnownPeers};
 
 /// A node is cut off once this many rounds of pings in a row have shown it. After a pause or a restart of a node, its peers need a
 /// round or two to correct their reports.
@@ -16,29 +17,12 @@ const CUT_OFF_ROUNDS_MIN: u32 = 3;
 /// A node that was cut off stays unfit for this long, so that a fault that comes and goes does not take the leaders with it.
 const CUT_OFF_FOR: Duration = Duration::from_secs(30);
 
-/// The condition of one node's storage.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Condition {
-    /// The free space is below the reserve.
-    pub is_full: bool,
-    /// A data file has failed its checksum.
-    pub is_damaged: bool,
-}
-
-impl Condition {
-    pub(crate) fn is_fit(self) -> bool {
-        !self.is_full && !self.is_damaged
-    }
-}
-
-/// The conditions of this node and of its peers.
+/// The condition of this node, and the verdicts of the last round of pings.
 #[derive(Default)]
 pub(crate) struct Fitness {
     is_full: AtomicBool,
     is_damaged: AtomicBool,
     is_peer_full: AtomicBool,
-    /// The peers that answered their last ping.
-    peers: Mutex<BTreeMap<NodeId, Condition>>,
     network: Mutex<Network>,
 }
 
@@ -64,14 +48,16 @@ impl Fitness {
         self.is_damaged.store(is_damaged, Relaxed);
     }
 
-    /// Returns a peer's condition, or `None` if it does not respond.
-    pub(crate) fn of_peer(&self, peer: NodeId) -> Option<Condition> {
-        self.peers.lock().get(&peer).copied()
+    pub(crate) fn note_peer_full(&self, is_any_full: bool) {
+        self.is_peer_full.store(is_any_full, Relaxed);
     }
 
-    pub(crate) fn note_peers(&self, peers: BTreeMap<NodeId, Condition>) {
-        self.is_peer_full.store(peers.values().any(|peer| peer.is_full), Relaxed);
-        *self.peers.lock() = peers;
+    /// Returns the nodes that should lead nothing. `own` is this node.
+    pub(crate) fn unfit(&self, own: NodeId, peers: &KnownPeers) -> BTreeSet<NodeId> {
+        let mut unfit = BTreeSet::from_iter(peers.unfit());
+        unfit.extend((!self.own().is_fit()).then_some(own));
+        unfit.extend(self.network.lock().cut_off_at.keys());
+        unfit
     }
 
     /// Records the links as a round of pings has shown them.
@@ -109,13 +95,5 @@ impl Fitness {
     #[inline]
     pub(crate) fn is_any_full(&self) -> bool {
         self.is_full.load(Relaxed) || self.is_peer_full.load(Relaxed)
-    }
-
-    /// Returns the nodes that should lead nothing. `own` is this node.
-    pub(crate) fn unfit(&self, own: NodeId) -> BTreeSet<NodeId> {
-        let all = self.peers.lock().clone().into_iter().chain([(own, self.own())]);
-        let mut unfit: BTreeSet<_> = all.filter(|(_, condition)| !condition.is_fit()).map(|(node, _)| node).collect();
-        unfit.extend(self.network.lock().cut_off_at.keys());
-        unfit
     }
 }

@@ -10,8 +10,8 @@ use kontiki_types::NodeId;
 
 pub(crate) use self::problems::{commands_to_set_replicas, own_problems};
 use crate::state::metrics::{Form, HealthMetrics};
+use crate::state::peers::REQUEST_TIMEOUT;
 use crate::state::redundancy::Observed;
-use crate::state::round_trips::REQUEST_TIMEOUT;
 use crate::state::this_node::ThisNode;
 
 /// The current status of the node.
@@ -36,7 +36,7 @@ pub(crate) fn now(this: &ThisNode) -> NodeStatus {
         known_level: this.level.known(),
         cluster_level: this.level.now(),
         earlier_starts: this.own.earlier_starts(),
-        access: this.authorizer.access_status(),
+        access: this.authorizer.access_status(this.peers.distrust()),
         replicas: this.system.last_read().map_or(0, |held| held.replicas),
     }
 }
@@ -44,8 +44,8 @@ pub(crate) fn now(this: &ThisNode) -> NodeStatus {
 /// Returns the average round trips. A link whose probes fail counts like one that loses its pings, so that placement drivers
 /// of every release keep leaders away from it.
 fn round_trips_us(this: &ThisNode) -> BTreeMap<NodeId, u64> {
-    let mut trips = this.round_trips.all();
-    let defective = this.links().defective();
+    let mut trips = this.peers.round_trips_us();
+    let defective = this.peers.defective();
     for (_, took_us) in trips.iter_mut().filter(|(peer, _)| defective.contains(peer)) {
         *took_us = REQUEST_TIMEOUT.as_micros() as u64;
     }
@@ -56,7 +56,7 @@ fn round_trips_us(this: &ThisNode) -> BTreeMap<NodeId, u64> {
 pub(crate) fn metrics_text(this: &ThisNode, form: Form) -> String {
     let status = now(this);
     let groups = this.replicas.groups();
-    let peers_up = this.round_trips.answered();
+    let peers_up = this.peers.answered();
     let leader =
         |group: &Group| group.leader().filter(|leader| *leader != this.node || group.has_led_within(this.replicas.led_within));
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use kontiki_raft::Loops;
 use kontiki_types::{ClusterLevel, NodeId};
-use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -15,15 +14,15 @@ use crate::state::buffers::Buffers;
 use crate::state::feeds::Feeds;
 use crate::state::fitness::Fitness;
 use crate::state::leaders::Leaders;
-use crate::state::links::PeerLinks;
 use crate::state::meters::Meters;
 use crate::state::metrics::Metrics;
 use crate::state::repartitioning::Repartitioning;
-use crate::state::round_trips::RoundTrips;
 use crate::state::slow_calls::SlowCalls;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
-use crate::state::{Access, Authorizer, Disk, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing, SystemPartition};
+use crate::state::{
+    Access, Authorizer, Disk, KnownPeers, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing, SystemPartition,
+};
 
 /// The state of this node. Cheap to clone.
 pub(crate) type ThisNode = Arc<Parts>;
@@ -49,6 +48,8 @@ pub(crate) struct Parts {
     pub network: Arc<Network>,
     /// May this node serve, is it ready, and if not, why?
     pub standing: Arc<Standing>,
+    /// What do we know of each other node?
+    pub peers: Arc<KnownPeers>,
     /// The node's copy of the map.
     pub map: Arc<MapCopy>,
     /// The node's TLS layer and its copy of the access rules.
@@ -74,14 +75,12 @@ pub(crate) struct Parts {
     pub started: Instant,
     pub loops: Loops,
     pub leaders: Leaders,
-    pub round_trips: RoundTrips,
     pub transactions: Transactions,
     pub repartitioning: Repartitioning,
     pub meters: Meters,
     pub usage: UsageBook,
     pub fitness: Fitness,
     pub problems: Arc<Problems>,
-    pub links: Mutex<PeerLinks>,
     /// Held during a replica check that a caller has requested.
     pub requested_check: tokio::sync::Mutex<()>,
 }
@@ -90,10 +89,5 @@ impl Parts {
     /// The wall clock, in ms since the Unix epoch.
     pub(crate) fn wall_ms(&self) -> u64 {
         (self.wall_ms)()
-    }
-
-    /// The state of the links to the other members.
-    pub(crate) fn links(&self) -> MutexGuard<'_, PeerLinks> {
-        self.links.lock()
     }
 }

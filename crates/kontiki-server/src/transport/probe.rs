@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::state::links::Defect;
+use crate::state::peers::Defect;
 
 /// The padding of a large ping. It fills a jumbo frame, and fits into TCP's initial window.
 static PADDING: [u8; 10 * 1024] = [0; 10 * 1024];

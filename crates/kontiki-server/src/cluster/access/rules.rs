@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::base::env::DataDir;
 use crate::directory;
+use crate::state::Access;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
 
@@ -33,8 +34,7 @@ const WRITE_RETRY_AFTER: Duration = Duration::from_secs(1);
 const POLL_EVERY: Duration = Duration::from_secs(5);
 
 /// Processes the response to a ping that was sent at `since`.
-pub(crate) fn hear(this: &ThisNode, from: NodeId, answer: &v1::PingResponse, since: Instant) {
-    let access = &this.access;
+pub(crate) fn hear(access: &Access, answer: &v1::PingResponse, since: Instant) {
     if answer.rules_version == Rules::UNWRITTEN && access.version() == Rules::ASSUMED {
         access.adopt(Policy::new(Rules::empty(Rules::UNWRITTEN, Mode::Open)));
     }
@@ -42,14 +42,6 @@ pub(crate) fn hear(this: &ThisNode, from: NodeId, answer: &v1::PingResponse, sin
         access.behind.notify_one();
     } else if let Some(at) = answer.rules_age_ms.and_then(|age_ms| since.checked_sub(Duration::from_millis(age_ms))) {
         access.confirm(at);
-    }
-    let mut distrusted = access.distrusted.lock();
-    match &answer.distrust {
-        Some(why) if distrusted.insert(from, why.clone()).is_none() => {
-            tracing::warn!(by = %from, "a member does not recognize this node's certificate as a node certificate: {why}");
-        }
-        Some(_) => {}
-        None => drop(distrusted.remove(&from)),
     }
 }
 

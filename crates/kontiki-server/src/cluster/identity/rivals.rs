@@ -51,7 +51,7 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
 
 async fn look(this: &ThisNode, configured: &[String]) {
     let map = this.map.current();
-    let pinged = this.round_trips.answered();
+    let pinged = this.peers.answered();
     let members = || map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node);
     let proven: Vec<_> = members().filter(|node| pinged.get(&node.id) == Some(&true)).map(|node| node.addr.clone()).collect();
     let doubtful: BTreeSet<_> =

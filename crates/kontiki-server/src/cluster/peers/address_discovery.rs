@@ -85,7 +85,7 @@ fn candidates(this: &ThisNode, known: &PartitionMap, configured_addrs: &[String]
     let unlisted = configured_addrs.iter().filter(|addr| members().all(|node| node.addr != **addr));
     let mut addrs: BTreeSet<String> = unlisted.cloned().collect();
 
-    let pinged = this.round_trips.answered();
+    let pinged = this.peers.answered();
     for silent in known.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)) {
         addrs.insert(silent.addr.clone());
         addrs.extend(this.map.other_addrs(silent.id));

@@ -26,10 +26,10 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
         loop {
             ticks.tick().await;
             for peer in peers.take_disrupted() {
-                this.links().suspect(peer);
+                this.peers.suspect(peer);
             }
 
-            let suspects = this.links().suspects();
+            let suspects = this.peers.suspects();
             join_all(suspects.into_iter().map(|peer| probe(&this, &peers, peer))).await;
         }
     };
@@ -42,5 +42,5 @@ async fn probe(this: &ThisNode, peers: &Peers, peer: NodeId) {
         Probed::Defective(defect) => Some(defect),
         Probed::Inconclusive => return,
     };
-    this.links().note_probe(peer, defect);
+    this.peers.note_probe(peer, defect);
 }

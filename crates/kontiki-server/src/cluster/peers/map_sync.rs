@@ -135,7 +135,7 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
 
     // Each silent member may cost a timeout, and a crash loop leaves many of them. The first keeps its turn: members refuse the pings
     // of a removed node, which would otherwise ask only other removed nodes, and never learn of its removal.
-    let pinged = this.round_trips.answered();
+    let pinged = this.peers.answered();
     let silent: BTreeSet<_> =
         map.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)).map(|node| &node.addr).collect();
     if let [_, rest @ ..] = &mut addrs[..] {

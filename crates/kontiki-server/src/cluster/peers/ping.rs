@@ -15,8 +15,7 @@ use kontiki_types::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::cluster::access::rules;
-use crate::state::fitness::Condition;
-use crate::state::round_trips::REQUEST_TIMEOUT;
+use crate::state::peers::{Condition, REQUEST_TIMEOUT};
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
 
@@ -24,7 +23,7 @@ use crate::transport::Peers;
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// Pings the other members until the node stops. `lease` is Raft's leader lease.
-pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
+pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) {
     // A leader must renew its lease before it ends, so a round trip may take only a part of it.
     let slow_after = lease * 2 / 3;
     let mut ticks = interval(ASK_EVERY);
@@ -38,41 +37,35 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, lease: Duration) {
         let map = this.map.current();
         let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node);
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
-        let trips = &this.round_trips;
-        trips.keep_only(&others);
-        this.links().keep_only(&others);
-        this.metrics.etcd().follow(&others, peers.traffic());
-        this.access.distrusted.lock().retain(|node, _| others.contains(node));
+        this.peers.keep_only(&others);
+        this.metrics.etcd().follow(&others, transport.traffic());
 
         let asked = join_all(others.iter().map(|node| async {
             let since = Instant::now();
             // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
             let answered =
-                peers.ping(this.own.identity(), *node, REQUEST_TIMEOUT.max(slow_after), || this.access.end_plaintext()).await;
-            if let Ok(answer) = &answered {
-                rules::hear(&this, *node, answer, since);
-            }
-
-            let fsync_us = answered.as_ref().map_or(0, |answer| answer.fsync_us);
-            let condition =
-                answered.as_ref().ok().map(|answer| Condition { is_full: answer.is_full, is_damaged: answer.is_damaged });
+                transport.ping(this.own.identity(), *node, REQUEST_TIMEOUT.max(slow_after), || this.access.end_plaintext()).await;
+            let answer = answered.as_ref().ok().cloned();
             this.metrics.etcd().ping(*node, answered.is_ok().then(|| since.elapsed()));
-            this.links().note(*node, since, answered.is_ok(), slow_after);
-            if let Ok(answer) = &answered {
-                this.links().note_unreached(this.node, *node, answer.unreached_node_ids.iter().copied().map(NodeId).collect());
-            }
-            trips.note(*node, answered.map(drop), since.elapsed());
-            ((*node, fsync_us), condition.map(|condition| (*node, condition)))
+            this.peers.note(*node, since, answered.map(drop), slow_after);
+
+            let Some(answer) = answer else { return ((*node, 0), None) };
+            rules::hear(&this.access, &answer, since);
+            this.peers.note_distrust(*node, answer.distrust.as_ref());
+            this.peers.note_unreached(this.node, *node, answer.unreached_node_ids.into_iter().map(NodeId).collect());
+            ((*node, answer.fsync_us), Some(Condition { is_full: answer.is_full, is_damaged: answer.is_damaged }))
         }));
 
-        let (fsyncs_us, conditions): (Vec<_>, Vec<_>) = tokio::select! {
+        let (fsyncs_us, conditions): (Vec<(NodeId, u64)>, Vec<Option<Condition>>) = tokio::select! {
             answers = asked => answers.into_iter().unzip(),
             () = this.stopping.cancelled() => return,
         };
-        this.fitness.note_peers(conditions.into_iter().flatten().collect());
-        let connectivity = this.links().end_round(this.node);
+        for ((node, fsync_us), condition) in fsyncs_us.iter().zip(&conditions) {
+            this.peers.note_disk(*node, *fsync_us, *condition);
+        }
+        this.fitness.note_peer_full(conditions.iter().flatten().any(|condition| condition.is_full));
+        let connectivity = this.peers.end_round(this.node);
         this.fitness.note_connectivity(connectivity, &map);
-        this.round_trips.note_fsyncs(&fsyncs_us);
         if let Some(groups) = this.replicas.groups() {
             groups.note_peer_disks(&fsyncs_us);
         }

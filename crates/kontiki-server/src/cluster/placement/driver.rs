@@ -127,7 +127,7 @@ pub(crate) async fn run(
         }
 
         let leads = |node| driver.this.replicas.all().iter().any(|group| group.leader() == Some(node));
-        driver.slowness.observe(&driver.this.round_trips.all(), leads);
+        driver.slowness.observe(&driver.this.peers.round_trips_us(), leads);
 
         let system = driver.this.replicas.get(PartitionId::SYSTEM).filter(Group::is_leader);
         pause = match system {
@@ -171,7 +171,7 @@ impl Driver {
         }
         let Ok(poller) = self.this.network.poller(CALL_TIMEOUT) else { return POLL_EVERY };
         let heard = &self.heard;
-        let pinged = self.this.round_trips.answered();
+        let pinged = self.this.peers.answered();
         let dead_after = self.dead_after;
         let is_dead = |node| heard.get(&node).is_some_and(|at| at.elapsed() > dead_after);
         let is_silent = |node| pinged.get(&node) == Some(&false);
@@ -379,7 +379,7 @@ impl Driver {
         let round_trips = heard().map(|(node, status)| (node, status.round_trips_us.clone())).collect();
         view.slow = self.slowness.judge(&fsyncs, &round_trips);
         view.slow.extend(self.slowness.no_better(&view.leaders.values().copied().collect()));
-        view.slow.extend(self.this.fitness.unfit(self.this.node));
+        view.slow.extend(self.this.fitness.unfit(self.this.node, &self.this.peers));
         view
     }
 

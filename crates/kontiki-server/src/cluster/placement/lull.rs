@@ -41,11 +41,11 @@ fn signs(this: &ThisNode) -> Option<Signs> {
     let replicas = this.replicas.all();
     let is_idle = replicas.iter().all(|group| group.partition() == PartitionId::SYSTEM || group.is_resting());
     // Without peers, a round sends nothing.
-    let answered = this.round_trips.answered();
+    let answered = this.peers.answered();
     if !is_idle || answered.is_empty() || answered.values().any(|has_answered| !has_answered) {
         return None;
     }
 
     let replicas = replicas.iter().map(|group| (group.partition(), (group.leader(), group.reader().applied_index())));
-    Some(Signs { replicas: replicas.collect(), unfit: this.fitness.unfit(this.node) })
+    Some(Signs { replicas: replicas.collect(), unfit: this.fitness.unfit(this.node, &this.peers) })
 }

@@ -129,7 +129,7 @@ async fn remove_stopped(this: &ThisNode) {
 }
 
 fn is_damaged(this: &ThisNode, peer: NodeId) -> bool {
-    this.fitness.of_peer(peer).is_some_and(|peer| peer.is_damaged)
+    this.peers.condition(peer).is_some_and(|peer| peer.is_damaged)
 }
 
 /// Returns whether a replica of a partition reports that it has diverged. A leader cannot tell a node's request for a check from

@@ -81,7 +81,7 @@ fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
 
 /// Returns a voter with a full disk, unless a majority responds and has room.
 fn blamed(this: &ThisNode, partition: &Descriptor) -> Option<NodeId> {
-    let condition = |node| if node == this.node { Some(this.fitness.own()) } else { this.fitness.of_peer(node) };
+    let condition = |node| if node == this.node { Some(this.fitness.own()) } else { this.peers.condition(node) };
     let is_full = |node: &NodeId| condition(*node).map(|condition| condition.is_full);
     let voters = || partition.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node);
     let with_room = voters().filter(|node| is_full(node) == Some(false)).count();

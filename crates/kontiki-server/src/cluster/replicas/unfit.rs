@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::diverged;
 use crate::cluster::members::replication::way_to_three_replicas;
-use crate::state::fitness::Condition;
+use crate::state::peers::Condition;
 use crate::state::this_node::ThisNode;
 
 const POLL_EVERY: Duration = Duration::from_millis(250);
@@ -60,7 +60,7 @@ async fn hand_over(this: &ThisNode) {
     // Damage is worse than a full disk, with which a node still serves every read.
     let is_damaged = this.fitness.own().is_damaged;
     let has_better_disk = |peer: Condition| !peer.is_damaged && (is_damaged || !peer.is_full);
-    let is_better = |node| this.fitness.of_peer(node).is_some_and(has_better_disk) && !this.fitness.is_cut_off(node);
+    let is_better = |node| this.peers.condition(node).is_some_and(has_better_disk) && !this.fitness.is_cut_off(node);
     let mut led = this.replicas.all();
     led.retain(|group| group.is_leader() && group.descriptor().replicas.iter().any(|replica| is_better(replica.node)));
     let transfers: Vec<_> = led.iter().enumerate().map(|(turn, group)| group.hand_over(is_better, turn)).collect();

@@ -23,7 +23,7 @@ pub(crate) fn own_problems(this: &ThisNode) -> NodeProblems {
 
     let backups = this.metrics.backups();
     let mut own = backups.with_findings(NodeProblems::new(this.node, problems, this.wall_ms(), backups.get_ms()));
-    own.links = this.links().report();
+    own.links = this.peers.report();
     own.certificate_due_ms = this.access.certificate_due_ms();
     own.elections = this.problems.elections();
     own

@@ -39,7 +39,7 @@ impl LastCopy {
         let Some(descriptor) = view.map.get(*partition).filter(|one| !one.is_changing()) else { return true };
         let leaves_one = add.is_empty() && descriptor.replicas.len() == remove.len() + 1;
         let is_sound = |node| {
-            let condition = if node == this.node { Some(this.fitness.own()) } else { this.fitness.of_peer(node) };
+            let condition = if node == this.node { Some(this.fitness.own()) } else { this.peers.condition(node) };
             !view.stopped.contains(&(*partition, node)) && condition.is_none_or(|condition| !condition.is_damaged)
         };
         let drops_sound = remove.iter().filter_map(|replica| descriptor.node_of(*replica)).any(is_sound);

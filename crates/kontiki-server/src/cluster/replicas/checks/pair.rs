@@ -22,7 +22,7 @@ pub(super) async fn run(this: &ThisNode) {
     let mut stuck_since: BTreeMap<_, Instant> = BTreeMap::new();
     loop {
         sleep(LOOK_EVERY).await;
-        let mut stuck = if this.fitness.unfit(this.node).is_empty() { Vec::new() } else { this.replicas.all() };
+        let mut stuck = if this.fitness.unfit(this.node, &this.peers).is_empty() { Vec::new() } else { this.replicas.all() };
         stuck.retain(|group| group.is_leader() && damaged_partner(this, &group.descriptor()).is_some());
         stuck_since.retain(|partition, _| stuck.iter().any(|group| group.partition() == *partition));
         for group in stuck {

@@ -88,7 +88,7 @@ fn is_starting(this: &ThisNode, restarted: &BTreeMap<PartitionId, u64>, failed: 
 }
 
 fn all_voters_respond(this: &ThisNode, group: &Group) -> bool {
-    let answered = this.round_trips.answered();
+    let answered = this.peers.answered();
     let descriptor = group.descriptor();
     let mut others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != this.node);
     others.all(|replica| answered.get(&replica.node) == Some(&true))
