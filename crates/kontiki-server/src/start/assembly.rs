@@ -127,7 +127,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
     let disk = Disk::new(&member.dir, ground.groups.watched_exec());
     let led_within = LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms);
-    let replicas = Arc::new(Replicas::new(ground.groups.clone(), ground.engine(), led_within));
+    let replicas = Arc::new(Replicas::new(ground.groups.clone(), led_within));
     let system = Arc::new(SystemPartition::new(replicas.clone(), member.access.clone(), disk.clone(), links.changes.clone()));
     let metrics = Metrics::new(member.access.tenants.clone());
     let authorizer =

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 pub(crate) struct Replicas {
     pub node: NodeId,
     groups: ArcSwapOption<Groups>,
-    engine: Mutex<Option<Arc<dyn Engine>>>,
     /// Replicas that could not be opened, and why.
     broken: Mutex<BTreeMap<PartitionId, String>>,
     /// A leader counts as confirmed if a quorum has confirmed its leadership within this time.
@@ -25,9 +24,9 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    pub(crate) fn new(groups: Arc<Groups>, engine: Arc<dyn Engine>, led_within: Duration) -> Self {
+    pub(crate) fn new(groups: Arc<Groups>, led_within: Duration) -> Self {
         let node = groups.node();
-        Self { node, groups: Some(groups).into(), engine: Some(engine).into(), broken: Mutex::default(), led_within }
+        Self { node, groups: Some(groups).into(), broken: Mutex::default(), led_within }
     }
 
     /// The replicas, until the node has stopped.
@@ -37,7 +36,7 @@ impl Replicas {
 
     /// The engine, until the node has stopped.
     pub(crate) fn engine(&self) -> Option<Arc<dyn Engine>> {
-        self.engine.lock().clone()
+        self.groups.load().as_ref().map(|groups| groups.engine().clone())
     }
 
     /// This node's replica of a partition.
@@ -128,7 +127,6 @@ impl Replicas {
     /// Drops the replicas and the engine, because the node has stopped.
     pub(crate) fn release(&self) {
         self.groups.store(None);
-        *self.engine.lock() = None;
     }
 }
 
