@@ -31,22 +31,19 @@ use crate::state::this_node::ThisNode;
 
 /// Runs until the node stops. `may_split` says whether this node may split partitions automatically.
 pub(crate) async fn run(this: ThisNode, periods: Periods, may_split: bool) {
-    let all = async {
-        // The sender lives as long as the node.
-        let _ = this.access.adopted.subscribe().wait_for(|_| this.access.tenants.is_used()).await.map(drop);
-        tokio::join!(
-            sizes::follow(&this, periods.tick),
-            sizes::verify(&this, periods.tick),
-            counts::follow(&this),
-            total::follow(&this, periods.tick),
-            usage::exchange(&this, periods.tick),
-            reached::run(&this, periods.tick),
-            purge::run(&this, periods.tick),
-            succession::run(&this, periods.tick),
-            upkeep::run(&this, periods, may_split)
-        )
-    };
-    this.stopping.run_until_cancelled(Box::pin(all)).await;
+    // The sender lives as long as the node.
+    let _ = this.access.adopted.subscribe().wait_for(|_| this.access.tenants.is_used()).await.map(drop);
+    tokio::join!(
+        sizes::follow(&this, periods.tick),
+        sizes::verify(&this, periods.tick),
+        counts::follow(&this),
+        total::follow(&this, periods.tick),
+        usage::exchange(&this, periods.tick),
+        reached::run(&this, periods.tick),
+        purge::run(&this, periods.tick),
+        succession::run(&this, periods.tick),
+        upkeep::run(&this, periods, may_split)
+    );
 }
 
 /// Removes the deleted namespaces whose grace period has passed, and purges all that are gone. No write may be in flight.

@@ -62,8 +62,8 @@ pub(super) struct Loops<'a> {
 }
 
 impl Loops<'_> {
-    /// Starts a loop that may be dropped at any point once the node begins to stop.
-    fn until_stopped(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    /// Starts a loop that is dropped when the node begins to stop. A loop that watches for that itself takes `loops.spawn`.
+    fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         self.this.loops.spawn(name, self.this.stopping.clone().run_until_cancelled_owned(work.boxed()).map(drop))
     }
 
@@ -82,27 +82,27 @@ impl Loops<'_> {
         let dir = &member.dir;
         vec![
             loops.spawn("detecting failed peers", failure_detector::run(this.clone(), member.bare_dial.clone(), ended)),
-            loops.spawn("following the access rules", rules::run(this.clone(), peers.clone(), dir.clone(), exposed)),
-            loops.spawn("writing the audit log", audit::run(this.clone(), peers.clone(), audit_rows)),
+            self.spawn("following the access rules", rules::run(this.clone(), peers.clone(), dir.clone(), exposed)),
+            self.spawn("writing the audit log", audit::run(this.clone(), peers.clone(), audit_rows)),
             loops.spawn("following the cluster level", level::follow(this.clone(), env.clone(), dir.clone())),
             loops.spawn(
                 "storing the members' addresses",
                 map_sync::keep_members(this.clone(), dir.clone(), member.last_members.clone()),
             ),
             loops.spawn("measuring partitions", measure::run(this.clone(), env.data_dirs.clone())),
-            loops.spawn(
+            self.spawn(
                 "measuring disk space",
                 disk_space::run(this.clone(), dir.clone(), settings.more.explicit.disk_reserve_bytes(options)),
             ),
-            loops.spawn("maintaining namespaces", namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
+            self.spawn("maintaining namespaces", namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
             loops.spawn("watching the data directory", watchdog::run(this.clone(), dir.clone(), settings.finds_itself)),
-            loops.spawn("awaiting readmission", readmission::run(this.clone(), dir.clone(), member.rejoins)),
+            self.spawn("awaiting readmission", readmission::run(this.clone(), dir.clone(), member.rejoins)),
             loops.spawn(
                 "verifying this node's address",
                 own_address::run(this.clone(), [clients.host.clone(), clients.services.clone()]),
             ),
             loops.spawn("fetching the map", map_sync::run(this.clone())),
-            loops.spawn(
+            self.spawn(
                 "notifying clients of splits",
                 map_sync::inform(this.clone(), [clients.host.clone(), clients.services.clone(), clients.steps.clone()]),
             ),
@@ -110,8 +110,8 @@ impl Loops<'_> {
                 "pinging peers",
                 ping::run(this.clone(), peers.clone(), Duration::from_millis(options.raft.election_max_ms)),
             ),
-            loops.spawn("probing suspect links", link_probe::run(this.clone(), peers.clone())),
-            loops.spawn(
+            self.spawn("probing suspect links", link_probe::run(this.clone(), peers.clone())),
+            self.spawn(
                 "notifying clients of leaders",
                 map_sync::inform_of_leaders(
                     this.clone(),
@@ -119,7 +119,7 @@ impl Loops<'_> {
                 ),
             ),
             loops.spawn("changing the members of partitions", membership::run(this.clone(), peers.clone(), changes.clone())),
-            loops.spawn("replica checks", checks::run(this.clone(), settings.check_period)),
+            self.spawn("replica checks", checks::run(this.clone(), settings.check_period)),
         ]
     }
 
@@ -146,22 +146,19 @@ impl Loops<'_> {
             loops.spawn("creating the cluster", bootstrap::run(this.clone(), member.dir.clone(), plan, opens_system)),
             loops.spawn("opening and deleting replicas", reconcile::run(this.clone(), links.changes.clone())),
             loops.spawn("recovering from disk faults", disk_recovery::run(this.clone())),
-            loops.spawn("deciding readiness", readiness::run(this.clone(), options.balance)),
+            self.spawn("deciding readiness", readiness::run(this.clone(), options.balance)),
             loops.spawn("announcing this node's address", announce::run(this.clone())),
-            loops.spawn(
+            self.spawn(
                 "inviting members after a restore",
                 restored::invite(this.clone(), options.members.clone(), options.node_id),
             ),
-            loops.spawn("detecting second clusters", rivals::watch(this.clone(), address_discovery::configured_addrs(options))),
-            self.until_stopped(
-                "listing problems for the metrics",
-                this.problems.clone().survey_for_scrapes(this.network.clone()),
-            ),
-            loops.spawn("replacing unfit replicas", unfit::run(this.clone())),
-            loops.spawn("detecting stalled writes", progress::run(this.clone())),
+            self.spawn("detecting second clusters", rivals::watch(this.clone(), address_discovery::configured_addrs(options))),
+            self.spawn("listing problems for the metrics", this.problems.clone().survey_for_scrapes(this.network.clone())),
+            self.spawn("replacing unfit replicas", unfit::run(this.clone())),
+            self.spawn("detecting stalled writes", progress::run(this.clone())),
             loops.spawn("resolving abandoned transactions", resolver::run(this.clone())),
             loops.spawn("expiring leases and keys", expiry_loop::run(this.clone())),
-            loops.spawn(
+            self.spawn(
                 "finding moved members",
                 address_discovery::run(this.clone(), address_discovery::configured_addrs(options)),
             ),

@@ -47,9 +47,7 @@ pub(crate) fn hear(access: &Access, answer: &v1::PingResponse, since: Instant) {
 
 /// Runs until the node stops. `exposed` is the node's address, if other machines can reach it.
 pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>, exposed: Option<String>) {
-    let all =
-        async { tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), log_mode(&this, exposed), warn(&this)) };
-    this.stopping.run_until_cancelled(all).await;
+    tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), log_mode(&this, exposed), warn(&this));
 }
 
 /// Reloads the rules when the system partition changes. `reconcile` does so too, but may be blocked on a disk.

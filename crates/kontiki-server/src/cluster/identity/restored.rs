@@ -74,13 +74,10 @@ pub(crate) async fn invite(this: ThisNode, members: Vec<(NodeId, String)>, own: 
     if !this.own.identity().is_restored() || members.len() < 2 {
         return;
     }
-    let invited = async {
-        while let Err(error) = try_to_invite(&this, &members, own).await {
-            tracing::debug!(%error, "the numbers of the other members are not reserved yet");
-            sleep(RETRY_AFTER).await;
-        }
-    };
-    this.stopping.run_until_cancelled(invited).await;
+    while let Err(error) = try_to_invite(&this, &members, own).await {
+        tracing::debug!(%error, "the numbers of the other members are not reserved yet");
+        sleep(RETRY_AFTER).await;
+    }
 }
 
 async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeId) -> Result<(), CallError> {

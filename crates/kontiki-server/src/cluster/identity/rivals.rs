@@ -46,7 +46,7 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
         }
         this.problems.note("reverted", None);
     };
-    this.stopping.run_until_cancelled(futures::future::join(watching, watching_copies)).await;
+    futures::future::join(watching, watching_copies).await;
 }
 
 async fn look(this: &ThisNode, configured: &[String]) {

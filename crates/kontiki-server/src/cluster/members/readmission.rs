@@ -133,16 +133,13 @@ pub(crate) async fn is_readmitted(
 /// Waits until this node is a former member and has been readmitted, and then asks for a restart. Ends when the node stops.
 /// `rejoins` means that the node needs no readmission once the departure of an earlier start is complete.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, rejoins: bool) {
-    let waiting = async {
-        this.standing.refused().await;
-        while !this.standing.is_lost() {
-            if let Err(why) = look(&this, &dir, rejoins).await {
-                tracing::debug!(why, "it is not known whether this node has been readmitted");
-            }
-            sleep(ASK_EVERY).await;
+    this.standing.refused().await;
+    while !this.standing.is_lost() {
+        if let Err(why) = look(&this, &dir, rejoins).await {
+            tracing::debug!(why, "it is not known whether this node has been readmitted");
         }
-    };
-    this.stopping.run_until_cancelled(waiting).await;
+        sleep(ASK_EVERY).await;
+    }
 }
 
 async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<(), String> {

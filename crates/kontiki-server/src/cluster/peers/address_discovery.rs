@@ -46,17 +46,13 @@ pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
-    this.stopping.run_until_cancelled(discover(&this, &configured_addrs)).await;
-}
-
-async fn discover(this: &ThisNode, configured_addrs: &[String]) {
     let mut map = this.map.subscribe();
     let mut asked = BTreeSet::new();
     let mut retries = 0_u32;
     let mut due = Instant::now();
     loop {
         let known = map.borrow_and_update().clone();
-        let candidates = candidates(this, &known, configured_addrs);
+        let candidates = candidates(&this, &known, &configured_addrs);
         if !candidates.is_subset(&asked) {
             retries = 0;
             due = Instant::now();
@@ -64,7 +60,7 @@ async fn discover(this: &ThisNode, configured_addrs: &[String]) {
         asked = candidates;
 
         if Instant::now() >= due {
-            join_all(asked.iter().map(|addr| look(this, &known, addr))).await;
+            join_all(asked.iter().map(|addr| look(&this, &known, addr))).await;
             due = Instant::now() + backoff(RETRY_AFTER_MIN, RETRY_AFTER_MAX, retries);
             retries = retries.saturating_add(1);
         }

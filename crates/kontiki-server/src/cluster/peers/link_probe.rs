@@ -20,20 +20,17 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
-    let probing = async {
-        let mut ticks = interval(PROBE_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            for peer in peers.take_disrupted() {
-                this.peers.suspect(peer);
-            }
-
-            let suspects = this.peers.suspects();
-            join_all(suspects.into_iter().map(|peer| probe(&this, &peers, peer))).await;
+    let mut ticks = interval(PROBE_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        for peer in peers.take_disrupted() {
+            this.peers.suspect(peer);
         }
-    };
-    this.stopping.run_until_cancelled(probing).await;
+
+        let suspects = this.peers.suspects();
+        join_all(suspects.into_iter().map(|peer| probe(&this, &peers, peer))).await;
+    }
 }
 
 async fn probe(this: &ThisNode, peers: &Peers, peer: NodeId) {

@@ -81,7 +81,7 @@ fn polling_interval(this: &ThisNode) -> Duration {
 /// stops.
 pub(crate) async fn inform(this: ThisNode, clients: [Client; 3]) {
     let mut map = this.map.subscribe();
-    while let Some(Ok(())) = this.stopping.run_until_cancelled(map.changed()).await {
+    while map.changed().await.is_ok() {
         let known = map.borrow_and_update().clone();
         let reshaped: Vec<_> = known.partitions.iter().filter(|descriptor| descriptor.epoch.bounds > 1).cloned().collect();
         clients.iter().for_each(|client| client.learn(&reshaped));
@@ -92,11 +92,11 @@ pub(crate) async fn inform(this: ThisNode, clients: [Client; 3]) {
 pub(crate) async fn inform_of_leaders(this: ThisNode, clients: [Client; 3]) {
     let Some(mut leaders) = this.replicas.groups().map(|groups| groups.new_leaders()) else { return };
     loop {
-        match this.stopping.run_until_cancelled(leaders.recv()).await {
-            Some(Ok((partition, leader))) => clients.iter().for_each(|client| client.note_elected(partition, leader)),
+        match leaders.recv().await {
+            Ok((partition, leader)) => clients.iter().for_each(|client| client.note_elected(partition, leader)),
             // The clients find those leaders by redirects.
-            Some(Err(RecvError::Lagged(_))) => {}
-            Some(Err(RecvError::Closed)) | None => return,
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
         }
     }
 }

@@ -52,25 +52,21 @@ struct Readiness {
 /// Runs until the node is ready for the first time, or stops.
 pub(crate) async fn run(this: ThisNode, moves: bool) {
     let started = Instant::now();
-    let stopping = this.stopping.clone();
     let is_new = this.own.identity().joined && this.replicas.all().is_empty();
     let mut readiness = Readiness { this, moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
-    let waiting = async {
-        let mut has_logged = false;
-        while let Err(missing) = readiness.check().await {
-            if !has_logged && started.elapsed() > LOG_AFTER {
-                tracing::info!(node = %readiness.this.node, "the node is not ready yet: {missing}");
-                has_logged = true;
-            }
-            readiness.this.standing.note(Event::Waits(missing));
-            let others = readiness.this.map.others(readiness.this.node).len();
-            let pauses = if readiness.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
-            sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX) * pauses as u32).await;
+    let mut has_logged = false;
+    while let Err(missing) = readiness.check().await {
+        if !has_logged && started.elapsed() > LOG_AFTER {
+            tracing::info!(node = %readiness.this.node, "the node is not ready yet: {missing}");
+            has_logged = true;
         }
-        readiness.this.standing.note(Event::CaughtUp);
-        tracing::info!(node = %readiness.this.node, "the node has its replicas, and they have caught up");
-    };
-    stopping.run_until_cancelled(waiting).await;
+        readiness.this.standing.note(Event::Waits(missing));
+        let others = readiness.this.map.others(readiness.this.node).len();
+        let pauses = if readiness.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
+        sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX) * pauses as u32).await;
+    }
+    readiness.this.standing.note(Event::CaughtUp);
+    tracing::info!(node = %readiness.this.node, "the node has its replicas, and they have caught up");
 }
 
 impl Readiness {

@@ -51,8 +51,7 @@ pub(crate) async fn run(this: ThisNode, period: Duration) {
             futures::join!(check_in_background(&this, period), restart::run(&this));
         }
     };
-    let loops = futures::future::join4(unrequested, remove_stopped(&this), give_up_damaged(&this), pair::run(&this));
-    this.stopping.run_until_cancelled(Box::pin(loops)).await;
+    futures::future::join4(unrequested, remove_stopped(&this), give_up_damaged(&this), pair::run(&this)).await;
 }
 
 async fn check_in_background(this: &ThisNode, period: Duration) {

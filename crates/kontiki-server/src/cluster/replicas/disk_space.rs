@@ -26,21 +26,18 @@ const REMEDY: &str = "enlarge the disk, or delete keys; deleted and overwritten 
 /// Measures the disk until the node stops. If the operator has set a reserve, writes need no more than that.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: Option<u64>) {
     let reserve_max = set_reserve.unwrap_or(u64::MAX);
-    let measuring = async {
-        loop {
-            let dir = dir.clone();
-            let sizes = move || dir.root().and_then(|disk| Ok(disk.total_bytes()?.zip(disk.free_bytes()?)));
-            let pause_ms = match this.disk.blocking(sizes).await {
-                Ok(Ok(Some((all @ 1.., free)))) => note(&this, all, free, reserve_max) / BYTES_PER_MS_MAX,
-                // This file system has no size.
-                Ok(Ok(_)) => return,
-                // After an error, the previous measurement stays.
-                _ => POLL_MS_MAX,
-            };
-            sleep(Duration::from_millis(pause_ms.clamp(POLL_MS_MIN, POLL_MS_MAX))).await;
-        }
-    };
-    this.stopping.run_until_cancelled(measuring).await;
+    loop {
+        let dir = dir.clone();
+        let sizes = move || dir.root().and_then(|disk| Ok(disk.total_bytes()?.zip(disk.free_bytes()?)));
+        let pause_ms = match this.disk.blocking(sizes).await {
+            Ok(Ok(Some((all @ 1.., free)))) => note(&this, all, free, reserve_max) / BYTES_PER_MS_MAX,
+            // This file system has no size.
+            Ok(Ok(_)) => return,
+            // After an error, the previous measurement stays.
+            _ => POLL_MS_MAX,
+        };
+        sleep(Duration::from_millis(pause_ms.clamp(POLL_MS_MIN, POLL_MS_MAX))).await;
+    }
 }
 
 /// Records a measurement, and returns the bytes that may be written until the next one.

@@ -70,18 +70,15 @@ impl Wait {
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
-    let watching = async {
-        let mut waits = BTreeMap::new();
-        let mut terms = BTreeMap::new();
-        loop {
-            sleep(POLL_EVERY).await;
-            let replicas = this.replicas.all();
-            note_stalls(&this, &replicas, &mut waits);
-            note_elections(&this, &replicas, &mut terms);
-            open_tables::note(&this);
-        }
-    };
-    this.stopping.run_until_cancelled(watching).await;
+    let mut waits = BTreeMap::new();
+    let mut terms = BTreeMap::new();
+    loop {
+        sleep(POLL_EVERY).await;
+        let replicas = this.replicas.all();
+        note_stalls(&this, &replicas, &mut waits);
+        note_elections(&this, &replicas, &mut terms);
+        open_tables::note(&this);
+    }
 }
 
 /// Lists the stalled replicas. `waits` holds what each replica waited for in the last poll, and in how many polls it has.

@@ -19,20 +19,17 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
-    let polling = async {
-        loop {
-            sleep(POLL_EVERY).await;
-            note_damage(&this).await;
-            diverged::note(&this);
-            if this.fitness.is_cut_off(this.node) {
-                resign(&this).await;
-            }
-            if !this.fitness.own().is_fit() {
-                hand_over(&this).await;
-            }
+    loop {
+        sleep(POLL_EVERY).await;
+        note_damage(&this).await;
+        diverged::note(&this);
+        if this.fitness.is_cut_off(this.node) {
+            resign(&this).await;
         }
-    };
-    this.stopping.run_until_cancelled(polling).await;
+        if !this.fitness.own().is_fit() {
+            hand_over(&this).await;
+        }
+    }
 }
 
 async fn note_damage(this: &ThisNode) {

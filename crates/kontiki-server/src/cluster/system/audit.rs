@@ -83,14 +83,11 @@ pub(crate) async fn record(this: &ThisNode, user: &str, change: &str) -> Result<
 /// Sends this node's queued audit rows to the system partition until the node stops. A row is written twice if its
 /// acknowledgement is lost.
 pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut rows: mpsc::Receiver<(String, String)>) {
-    let all = async {
-        while let Some(row) = rows.recv().await {
-            while !deliver(&this, &peers, &row).await {
-                sleep(RETRY_AFTER).await;
-            }
+    while let Some(row) = rows.recv().await {
+        while !deliver(&this, &peers, &row).await {
+            sleep(RETRY_AFTER).await;
         }
-    };
-    this.stopping.run_until_cancelled(all).await;
+    }
 }
 
 async fn deliver(this: &ThisNode, peers: &Peers, row: &(String, String)) -> bool {
