@@ -1,5 +1,7 @@
 //! The list of a node's background loops. Each runs until the node stops, or until its work is done. One that panics is listed as
 //! a problem under its name.
+//!
+//! A loop takes the owners that it uses (`state`). One that needs more than a few of them takes the whole bundle, `this`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,7 @@ use crate::local::Local;
 use crate::start::site::{Member, Settings};
 use crate::start::watchdog;
 use crate::state::map::MapCopy;
-use crate::state::this_node::ThisNode;
+use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
 use crate::txn::resolver;
 
@@ -75,19 +77,26 @@ impl Loops<'_> {
         audit_rows: AuditRows,
         exposed: Option<String>,
     ) -> Vec<JoinHandle<()>> {
-        let Self { this, clients, settings, member, links: Links { peers, changes, .. } } = *self;
-        let loops = &this.loops;
+        let Self { this, clients, settings, member, links: Links { peers: transport, changes, .. } } = *self;
+        let Parts { own, standing, map, network, disk, replicas, peers, loops, stopping, .. } = &**this;
         let env = &settings.env;
         let options = &settings.options;
         let dir = &member.dir;
+        let all_clients = || [clients.host.clone(), clients.services.clone(), clients.steps.clone()];
         vec![
-            loops.spawn("detecting failed peers", failure_detector::run(this.clone(), member.bare_dial.clone(), ended)),
-            self.spawn("following the access rules", rules::run(this.clone(), peers.clone(), dir.clone(), exposed)),
-            self.spawn("writing the audit log", audit::run(this.clone(), peers.clone(), audit_rows)),
-            loops.spawn("following the cluster level", level::follow(this.clone(), env.clone(), dir.clone())),
+            loops.spawn(
+                "detecting failed peers",
+                failure_detector::run(map.clone(), network.clone(), replicas.clone(), stopping.clone(), ended),
+            ),
+            self.spawn("following the access rules", rules::run(this.clone(), transport.clone(), dir.clone(), exposed)),
+            self.spawn("writing the audit log", audit::run(this.clone(), transport.clone(), audit_rows)),
+            loops.spawn(
+                "following the cluster level",
+                level::follow(own.clone(), standing.clone(), map.clone(), env.clone(), dir.clone()),
+            ),
             loops.spawn(
                 "storing the members' addresses",
-                map_sync::keep_members(this.clone(), dir.clone(), member.last_members.clone()),
+                map_sync::keep_members(own.clone(), standing.clone(), map.clone(), disk.clone(), member.last_members.clone()),
             ),
             loops.spawn("measuring partitions", measure::run(this.clone(), env.data_dirs.clone())),
             self.spawn(
@@ -95,30 +104,30 @@ impl Loops<'_> {
                 disk_space::run(this.clone(), dir.clone(), settings.more.explicit.disk_reserve_bytes(options)),
             ),
             self.spawn("maintaining namespaces", namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
-            loops.spawn("watching the data directory", watchdog::run(this.clone(), dir.clone(), settings.finds_itself)),
+            loops.spawn(
+                "watching the data directory",
+                watchdog::run(own.clone(), standing.clone(), map.clone(), disk.clone(), dir.clone(), settings.finds_itself),
+            ),
             self.spawn("awaiting readmission", readmission::run(this.clone(), dir.clone(), member.rejoins)),
             loops.spawn(
                 "verifying this node's address",
-                own_address::run(this.clone(), [clients.host.clone(), clients.services.clone()]),
-            ),
-            loops.spawn("fetching the map", map_sync::run(this.clone())),
-            self.spawn(
-                "notifying clients of splits",
-                map_sync::inform(this.clone(), [clients.host.clone(), clients.services.clone(), clients.steps.clone()]),
-            ),
-            loops.spawn(
-                "pinging peers",
-                ping::run(this.clone(), peers.clone(), Duration::from_millis(options.raft.election_max_ms)),
-            ),
-            self.spawn("probing suspect links", link_probe::run(this.clone(), peers.clone())),
-            self.spawn(
-                "notifying clients of leaders",
-                map_sync::inform_of_leaders(
-                    this.clone(),
-                    [clients.host.clone(), clients.services.clone(), clients.steps.clone()],
+                own_address::run(
+                    own.clone(),
+                    standing.clone(),
+                    map.clone(),
+                    network.clone(),
+                    [clients.host.clone(), clients.services.clone()],
                 ),
             ),
-            loops.spawn("changing the members of partitions", membership::run(this.clone(), peers.clone(), changes.clone())),
+            loops.spawn("fetching the map", map_sync::run(this.clone())),
+            self.spawn("notifying clients of splits", map_sync::inform(map.clone(), all_clients())),
+            loops.spawn(
+                "pinging peers",
+                ping::run(this.clone(), transport.clone(), Duration::from_millis(options.raft.election_max_ms)),
+            ),
+            self.spawn("probing suspect links", link_probe::run(peers.clone(), own.clone(), network.clone(), transport.clone())),
+            self.spawn("notifying clients of leaders", map_sync::inform_of_leaders(replicas.clone(), all_clients())),
+            loops.spawn("changing the members of partitions", membership::run(this.clone(), transport.clone(), changes.clone())),
             self.spawn("replica checks", checks::run(this.clone(), settings.check_period)),
         ]
     }
@@ -127,8 +136,8 @@ impl Loops<'_> {
     pub(super) fn of_the_cluster(&self, opens_system: bool) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, links } = *self;
         let options = &settings.options;
-        let loops = &this.loops;
-        let own = Arc::new(Local::new(this.clone()));
+        let Parts { own, standing, map, network, replicas, problems, loops, .. } = &**this;
+        let local = Arc::new(Local::new(this.clone()));
         let dirs = &settings.env.data_dirs;
         let spreads_leaders = settings.more.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());
         let policy = LeaderPolicy::new(spreads_leaders, settings.more.leader_zone.clone(), dirs.measuring());
@@ -147,15 +156,18 @@ impl Loops<'_> {
             loops.spawn("opening and deleting replicas", reconcile::run(this.clone(), links.changes.clone())),
             loops.spawn("recovering from disk faults", disk_recovery::run(this.clone())),
             self.spawn("deciding readiness", readiness::run(this.clone(), options.balance)),
-            loops.spawn("announcing this node's address", announce::run(this.clone())),
+            loops.spawn(
+                "announcing this node's address",
+                announce::run(own.clone(), standing.clone(), map.clone(), network.clone()),
+            ),
             self.spawn(
                 "inviting members after a restore",
                 restored::invite(this.clone(), options.members.clone(), options.node_id),
             ),
             self.spawn("detecting second clusters", rivals::watch(this.clone(), address_discovery::configured_addrs(options))),
-            self.spawn("listing problems for the metrics", this.problems.clone().survey_for_scrapes(this.network.clone())),
+            self.spawn("listing problems for the metrics", problems.clone().survey_for_scrapes(network.clone())),
             self.spawn("replacing unfit replicas", unfit::run(this.clone())),
-            self.spawn("detecting stalled writes", progress::run(this.clone())),
+            self.spawn("detecting stalled writes", progress::run(replicas.clone(), problems.clone())),
             loops.spawn("resolving abandoned transactions", resolver::run(this.clone())),
             loops.spawn("expiring leases and keys", expiry_loop::run(this.clone())),
             self.spawn(
@@ -164,7 +176,7 @@ impl Loops<'_> {
             ),
             loops.spawn(
                 "placement",
-                driver::run(this.clone(), own, clients.services.clone(), options.balance, options.dead_after, policy),
+                driver::run(this.clone(), local, clients.services.clone(), options.balance, options.dead_after, policy),
             ),
         ]
     }

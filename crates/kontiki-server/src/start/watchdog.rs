@@ -27,8 +27,7 @@ use crate::base::layout::{IDENTITY_FILE, JOINING_FILE, STARTS_FILE};
 use crate::base::small_file;
 use crate::directory::identity::Identity;
 use crate::directory::incarnation;
-use crate::state::Cause;
-use crate::state::this_node::ThisNode;
+use crate::state::{Cause, Disk, MapCopy, OwnIdentity, Standing};
 
 /// The interval between checks.
 const POLL_EVERY: Duration = Duration::from_secs(1);
@@ -38,8 +37,15 @@ const COUNT_EVERY: Duration = Duration::from_secs(20);
 
 /// Runs until the node stops, or has lost its directory. `finds_itself` means that the node was given no id. If such a node turns
 /// out to need a new id, it requests a restart instead of reporting a failure.
-pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: bool) {
-    let mut written = this.own.incarnation();
+pub(crate) async fn run(
+    own: Arc<OwnIdentity>,
+    standing: Arc<Standing>,
+    map_copy: Arc<MapCopy>,
+    disk: Disk,
+    dir: Arc<dyn DataDir>,
+    finds_itself: bool,
+) {
+    let mut written = own.incarnation();
     let mut written_at = Instant::now();
     let mut is_refused = false;
     let mut is_registered = false;
@@ -48,35 +54,35 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
             biased;
             // Handle the cluster's refusal immediately, even if the node is stopping. If the node were restarted before its
             // counter is reset, it would look like a newer incarnation.
-            () = this.standing.refused(), if !is_refused => {
+            () = standing.refused(), if !is_refused => {
                 is_refused = true;
-                if let Some(why) = begin_again(&this, &dir).await {
-                    return this.standing.exclude(if finds_itself { Cause::StartsAgain } else { Cause::Lost }, why);
+                if let Some(why) = begin_again(&own, &disk, &dir).await {
+                    return standing.exclude(if finds_itself { Cause::StartsAgain } else { Cause::Lost }, why);
                 }
             }
-            () = this.stopping.cancelled() => return,
+            () = standing.stopping.cancelled() => return,
             () = sleep(POLL_EVERY) => {}
         }
 
-        let map = this.map.current();
-        this.own.adopt_start_if_alone(&map);
-        let known = map.node(this.node).map_or(Incarnation::UNKNOWN, |known| known.incarnation);
-        let due = due(written, known, this.own.is_older_copy_of(known), written_at.elapsed());
+        let map = map_copy.current();
+        own.adopt_start_if_alone(&map);
+        let known = map.node(own.node()).map_or(Incarnation::UNKNOWN, |known| known.incarnation);
+        let due = due(written, known, own.is_older_copy_of(known), written_at.elapsed());
         if !is_registered && known.nonce == written.nonce {
             let of = dir.clone();
-            is_registered = matches!(this.disk.blocking(move || incarnation::note_registered(of.as_ref())).await, Ok(Ok(())));
+            is_registered = matches!(disk.blocking(move || incarnation::note_registered(of.as_ref())).await, Ok(Ok(())));
         }
 
         let looked_at = dir.clone();
-        let store = this.own.identity().store;
+        let store = own.identity().store;
         let look = move || match loss(looked_at.as_ref(), store, written) {
             Some(why) => Err(why),
             None => Ok(due.map(|due| incarnation::write(looked_at.as_ref(), due))),
         };
 
-        match this.disk.blocking(look).await {
+        match disk.blocking(look).await {
             Ok(Err(why)) => {
-                return this.standing.exclude(Cause::Lost, format!(
+                return standing.exclude(Cause::Lost, format!(
                     "data directory {} {why} while the node ran; bring it back and start the node again, or start it with an empty directory: then it joins as \
                      a new node, and the others restore its replicas",
                     dir.path().display()
@@ -84,12 +90,12 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
             }
             Ok(Ok(Some(Ok(Incarnation::UNKNOWN)))) => {
                 written = Incarnation::UNKNOWN;
-                tracing::warn!(node = %this.node, "the start count is reset: every later start of this directory is refused");
+                tracing::warn!(node = %own.node(), "the start count is reset: every later start of this directory is refused");
             }
             Ok(Ok(Some(Ok(now)))) => {
                 written = now;
                 written_at = Instant::now();
-                this.own.note_counted(now);
+                own.note_counted(now);
             }
             Ok(Ok(Some(Err(error)))) => tracing::debug!(%error, "the start count is not written yet"),
             Ok(Ok(None)) => {}
@@ -101,15 +107,15 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, finds_itself: boo
 
 /// Resets a new directory that was started under a node id that the cluster has registered for another directory. This happens if
 /// no other member was reachable at startup. Returns the advice for the operator.
-async fn begin_again(this: &ThisNode, dir: &Arc<dyn DataDir>) -> Option<String> {
-    let own = this.own.clone();
+async fn begin_again(own: &Arc<OwnIdentity>, disk: &Disk, dir: &Arc<dyn DataDir>) -> Option<String> {
+    let of = own.clone();
     let node = dir.clone();
-    let done = this.disk.blocking(move || own.is_new_after_all().then(|| own.identity().forget(node.as_ref()))).await.ok()??;
+    let done = disk.blocking(move || of.is_new_after_all().then(|| of.identity().forget(node.as_ref()))).await.ok()??;
     match done {
         Ok(()) => Some(format!(
             "data directory {} is new, but the cluster knows {} with another disk: start this node again, and it joins as a new one",
             dir.path().display(),
-            this.node
+            own.node()
         )),
         Err(error) => {
             tracing::warn!(%error, "this directory cannot be reset for a new node");

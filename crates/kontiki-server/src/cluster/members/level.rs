@@ -23,9 +23,9 @@ use crate::base::env::{DataDir, Env};
 use crate::base::layout::{IDENTITY_FILE, storage};
 use crate::base::small_file;
 use crate::cluster::system::system_write;
-use crate::state::Cause;
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
+use crate::state::{Cause, MapCopy, OwnIdentity, Standing};
 
 /// The pause before retrying to record a level in the data directory.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -45,31 +45,37 @@ pub(crate) fn open(dir: &dyn DataDir, known: Level) -> Result<Level, Error> {
 }
 
 /// Activates each level that the cluster reaches. Runs until the node stops.
-pub(crate) async fn follow(this: ThisNode, env: Env, dir: Arc<dyn DataDir>) {
-    let mut map = this.map.subscribe();
+pub(crate) async fn follow(
+    own: Arc<OwnIdentity>,
+    standing: Arc<Standing>,
+    map_copy: Arc<MapCopy>,
+    env: Env,
+    dir: Arc<dyn DataDir>,
+) {
+    let mut map = map_copy.subscribe();
     loop {
         let reached = map.borrow_and_update().level;
-        let is_used = reached <= this.level.now() || begin(&this, &env, &dir, reached).await;
+        let is_used = reached <= own.level.now() || begin(&own, &standing, &env, &dir, reached).await;
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
             () = sleep(RETRY_AFTER), if !is_used => {}
-            () = this.stopping.cancelled() => return,
+            () = standing.stopping.cancelled() => return,
         }
     }
 }
 
 /// Activates a cluster level on this node. It first marks the data directory so that program versions without this level refuse
 /// the directory, because they would misread what is stored from now on. Returns `false` if the call must be retried.
-async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level) -> bool {
-    if this.standing.is_excluded() {
+async fn begin(own: &OwnIdentity, standing: &Standing, env: &Env, dir: &Arc<dyn DataDir>, level: Level) -> bool {
+    if standing.is_excluded() {
         // The directory may have been reset, and must not get its old identity file back.
         return true;
     }
 
-    let node = this.node;
-    let known = this.level.known();
+    let node = own.node();
+    let known = own.level.known();
     if level > known {
-        this.standing.exclude(Cause::NoMember, format!(
+        standing.exclude(Cause::NoMember, format!(
             "the cluster is at level {level}, and this program ({}) knows only {known}: {node} no longer takes part; start a newer version, with the same data \
              directory and without a lower level_max",
             env!("CARGO_PKG_VERSION")
@@ -80,7 +86,7 @@ async fn begin(this: &ThisNode, env: &Env, dir: &Arc<dyn DataDir>, level: Level)
     let closing = dir.clone();
     match env.blocking(move || small_file::raise(closing.as_ref(), IDENTITY_FILE, level)).await {
         Ok(Ok(())) => {
-            this.level.raise(level);
+            own.level.raise(level);
             tracing::info!(%node, %level, "the cluster has reached a new level: older programs cannot take part any more");
             true
         }

@@ -6,14 +6,14 @@
 //!                                                   └─ another member has it: this node is not ready, and says why
 //! ```
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::{ClusterChange, Endpoint as _, Join};
 use kontiki_types::{CallError, NodeInfo, PartitionMap};
 use tokio::time::sleep;
 
-use crate::state::Event;
-use crate::state::this_node::ThisNode;
+use crate::state::{Event, MapCopy, Network, OwnIdentity, Standing};
 
 /// The interval at which the announcement is repeated until the map has the new address.
 const POLL_EVERY: Duration = Duration::from_secs(1);
@@ -21,50 +21,50 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode) {
-    let mut map = this.map.subscribe();
+pub(crate) async fn run(own: Arc<OwnIdentity>, standing: Arc<Standing>, map_copy: Arc<MapCopy>, network: Arc<Network>) {
+    let mut map = map_copy.subscribe();
     loop {
         let known = map.borrow_and_update().clone();
-        if is_elsewhere(&this, &known) {
+        if is_elsewhere(&own, &standing, &known) {
             tokio::select! {
-                told = announce(&this, &known) => this.standing.note(Event::Unannounced(told.err())),
-                () = this.stopping.cancelled() => return,
+                told = announce(&own, &map_copy, &network, &known) => standing.note(Event::Unannounced(told.err())),
+                () = standing.stopping.cancelled() => return,
             }
         } else {
-            this.standing.note(Event::Unannounced(None));
+            standing.note(Event::Unannounced(None));
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
-            () = sleep(POLL_EVERY), if is_elsewhere(&this, &known) => {}
-            () = this.stopping.cancelled() => return,
+            () = sleep(POLL_EVERY), if is_elsewhere(&own, &standing, &known) => {}
+            () = standing.stopping.cancelled() => return,
         }
     }
 }
 
 /// Returns whether the map lists this node's data directory under an address other than the node's current one.
-fn is_elsewhere(this: &ThisNode, known: &PartitionMap) -> bool {
-    let own = this.own.info();
-    let entry = known.node(own.id);
-    entry.is_some_and(|entry| entry.store == own.store && entry.state.is_member() && entry.addr != own.addr)
-        && !this.standing.is_excluded()
+fn is_elsewhere(own: &OwnIdentity, standing: &Standing, known: &PartitionMap) -> bool {
+    let info = own.info();
+    let entry = known.node(info.id);
+    entry.is_some_and(|entry| entry.store == info.store && entry.state.is_member() && entry.addr != info.addr)
+        && !standing.is_excluded()
 }
 
 /// Tries the other members in turn until one has forwarded the announcement. The error tells the operator what to do.
-async fn announce(this: &ThisNode, known: &PartitionMap) -> Result<(), String> {
-    let NodeInfo { id, addr, zone, store, .. } = this.own.info();
+async fn announce(own: &OwnIdentity, map_copy: &MapCopy, network: &Network, known: &PartitionMap) -> Result<(), String> {
+    let NodeInfo { id, addr, zone, store, .. } = own.info();
     let Some(store) = store else { return Ok(()) };
-    let cluster_name = this.own.identity().cluster_name.clone();
-    let join = Join { addr: addr.clone(), store, zone, cluster_name, former: None, level: this.level.known() };
+    let cluster_name = own.identity().cluster_name.clone();
+    let join = Join { addr: addr.clone(), store, zone, cluster_name, former: None, level: own.level.known() };
     let mut last = "there is no other member".to_owned();
     for other in known.nodes.iter().filter(|other| other.id != id && other.state.is_member()) {
-        let Ok(member) = this.network.member_at(&other.addr) else { continue };
+        let Ok(member) = network.member_at(&other.addr) else { continue };
 
         // An older copy of the directory has the same store id, and must not take the address from the original. A member that has
         // moved too gives no map, but needs the announcement to find this node.
         if let Ok(map) = member.map(ASK_TIMEOUT).await
-            && map.node(id).is_some_and(|listed| this.own.is_older_copy_of(listed.incarnation))
+            && map.node(id).is_some_and(|listed| own.is_older_copy_of(listed.incarnation))
         {
-            this.map.hear(&map);
+            map_copy.hear(&map);
             return Ok(());
         }
 

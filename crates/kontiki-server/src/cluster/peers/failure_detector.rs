@@ -20,8 +20,9 @@ use kontiki_client::Dial;
 use kontiki_types::NodeId;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
-use crate::state::this_node::ThisNode;
+use crate::state::{MapCopy, Network, Replicas};
 
 /// The capacity of the queue of notifications about closed connections. Each peer has two connections. Notifications that do not
 /// fit are either repeated later or unnecessary.
@@ -34,11 +35,17 @@ const PROBES: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Probes a node whenever `ended` reports that a connection to it has closed. Runs until this node stops.
-pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver<NodeId>) {
+pub(crate) async fn run(
+    map_copy: Arc<MapCopy>,
+    network: Arc<Network>,
+    replicas: Arc<Replicas>,
+    stopping: CancellationToken,
+    mut ended: Receiver<NodeId>,
+) {
     let look = |node| {
-        let dial = dial.clone();
-        let addr = this.map.addr(node);
-        let within = this.network.allow(REFUSED_TIMEOUT, 2);
+        let dial = network.bare_dial.clone();
+        let addr = map_copy.addr(node);
+        let within = network.allow(REFUSED_TIMEOUT, 2);
         async move {
             let has_died = match addr {
                 Some(addr) => has_died(dial.as_ref(), &addr, within).await,
@@ -62,7 +69,7 @@ pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver
             },
             Some((node, has_died)) = looks.next() => {
                 let again = looked_at.remove(&node) == Some(true);
-                if has_died && let Some(groups) = this.replicas.groups() {
+                if has_died && let Some(groups) = replicas.groups() {
                     tracing::info!(%node, "the process of a peer has died: its connections have ended, and its address refuses new ones");
                     groups.succeed(node);
                 } else if again {
@@ -70,7 +77,7 @@ pub(crate) async fn run(this: ThisNode, dial: Arc<dyn Dial>, mut ended: Receiver
                     looks.push(look(node));
                 }
             }
-            () = this.stopping.cancelled() => return,
+            () = stopping.cancelled() => return,
         }
     }
 }

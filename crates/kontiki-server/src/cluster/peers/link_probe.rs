@@ -10,7 +10,7 @@ use futures::future::join_all;
 use kontiki_types::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::state::this_node::ThisNode;
+use crate::state::{KnownPeers, Network, OwnIdentity};
 use crate::transport::Peers;
 use crate::transport::probe::Probed;
 
@@ -19,25 +19,25 @@ const PROBE_EVERY: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>) {
+pub(crate) async fn run(peers: Arc<KnownPeers>, own: Arc<OwnIdentity>, network: Arc<Network>, transport: Arc<Peers>) {
     let mut ticks = interval(PROBE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        for peer in peers.take_disrupted() {
-            this.peers.suspect(peer);
+        for peer in transport.take_disrupted() {
+            peers.suspect(peer);
         }
 
-        let suspects = this.peers.suspects();
-        join_all(suspects.into_iter().map(|peer| probe(&this, &peers, peer))).await;
+        let suspects = peers.suspects();
+        join_all(suspects.into_iter().map(|peer| probe(&peers, &own, &network, &transport, peer))).await;
     }
 }
 
-async fn probe(this: &ThisNode, peers: &Peers, peer: NodeId) {
-    let defect = match peers.probe(this.own.identity(), peer, this.network.allow(STEP_TIMEOUT, 3)).await {
+async fn probe(peers: &KnownPeers, own: &OwnIdentity, network: &Network, transport: &Peers, peer: NodeId) {
+    let defect = match transport.probe(own.identity(), peer, network.allow(STEP_TIMEOUT, 3)).await {
         Probed::Sound => None,
         Probed::Defective(defect) => Some(defect),
         Probed::Inconclusive => return,
     };
-    this.peers.note_probe(peer, defect);
+    peers.note_probe(peer, defect);
 }

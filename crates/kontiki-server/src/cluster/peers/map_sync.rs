@@ -26,10 +26,10 @@ use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionId, PartitionM
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::base::env::DataDir;
 use crate::base::remote::remote;
 use crate::directory::members;
 use crate::state::this_node::ThisNode;
+use crate::state::{Disk, MapCopy, OwnIdentity, Replicas, Standing};
 
 /// The polling interval of a node without a replica of the system partition.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -79,8 +79,8 @@ fn polling_interval(this: &ThisNode) -> Duration {
 
 /// Notifies the node's own clients of splits and merges, which saves each client a rejected request. Runs until the node
 /// stops.
-pub(crate) async fn inform(this: ThisNode, clients: [Client; 3]) {
-    let mut map = this.map.subscribe();
+pub(crate) async fn inform(map_copy: Arc<MapCopy>, clients: [Client; 3]) {
+    let mut map = map_copy.subscribe();
     while map.changed().await.is_ok() {
         let known = map.borrow_and_update().clone();
         let reshaped: Vec<_> = known.partitions.iter().filter(|descriptor| descriptor.epoch.bounds > 1).cloned().collect();
@@ -89,8 +89,8 @@ pub(crate) async fn inform(this: ThisNode, clients: [Client; 3]) {
 }
 
 /// Notifies the node's own clients of the leaders that its replicas learn of. Runs until the node stops.
-pub(crate) async fn inform_of_leaders(this: ThisNode, clients: [Client; 3]) {
-    let Some(mut leaders) = this.replicas.groups().map(|groups| groups.new_leaders()) else { return };
+pub(crate) async fn inform_of_leaders(replicas: Arc<Replicas>, clients: [Client; 3]) {
+    let Some(mut leaders) = replicas.groups().map(|groups| groups.new_leaders()) else { return };
     loop {
         match leaders.recv().await {
             Ok((partition, leader)) => clients.iter().for_each(|client| client.note_elected(partition, leader)),
@@ -103,16 +103,22 @@ pub(crate) async fn inform_of_leaders(this: ThisNode, clients: [Client; 3]) {
 
 /// Rewrites the file MEMBERS whenever the map has a member address that the node would not know after a restart. Runs until the
 /// node stops. `kept` is the current content of the file.
-pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept: Vec<(NodeId, String)>) {
-    let mut map = this.map.subscribe();
+pub(crate) async fn keep_members(
+    own: Arc<OwnIdentity>,
+    standing: Arc<Standing>,
+    map_copy: Arc<MapCopy>,
+    disk: Disk,
+    mut kept: Vec<(NodeId, String)>,
+) {
+    let mut map = map_copy.subscribe();
     loop {
         let known = map.borrow_and_update().clone();
-        let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != this.node);
+        let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != own.node());
         let others: Vec<_> = others.map(|info| (info.id, info.addr.clone())).collect();
-        let has_news = others.iter().any(|other| !kept.contains(other) && !this.own.identity().members.contains(other));
-        if has_news && this.level.allows(Level::BATCHED) && !this.standing.is_excluded() {
-            let dir = dir.clone();
-            match this.disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
+        let has_news = others.iter().any(|other| !kept.contains(other) && !own.identity().members.contains(other));
+        if has_news && own.level.allows(Level::BATCHED) && !standing.is_excluded() {
+            let Some(dir) = disk.dir() else { return };
+            match disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
                 Ok(Ok(stored)) => kept = stored,
                 Ok(Err(error)) => tracing::debug!(%error, "the addresses of the members are not stored yet"),
                 Err(_) => return,
@@ -121,7 +127,7 @@ pub(crate) async fn keep_members(this: ThisNode, dir: Arc<dyn DataDir>, mut kept
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
             () = sleep(ASK_EVERY), if has_news => {}
-            () = this.stopping.cancelled() => return,
+            () = standing.stopping.cancelled() => return,
         }
     }
 }

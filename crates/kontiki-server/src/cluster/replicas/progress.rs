@@ -1,6 +1,7 @@
 //! Watches this node's replicas over time, for what no single status shows: stalled writes and unplanned elections.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_raft::Group;
@@ -9,7 +10,7 @@ use kontiki_types::{NodeId, PartitionId};
 use tokio::time::sleep;
 
 use super::open_tables;
-use crate::state::this_node::ThisNode;
+use crate::state::{Problems, Replicas};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// A replica is stalled if it waits for the same thing in this many polls. Unlike a time, a count is not fooled by a pause of this
@@ -69,23 +70,23 @@ impl Wait {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode) {
+pub(crate) async fn run(replicas: Arc<Replicas>, problems: Arc<Problems>) {
     let mut waits = BTreeMap::new();
     let mut terms = BTreeMap::new();
     loop {
         sleep(POLL_EVERY).await;
-        let replicas = this.replicas.all();
-        note_stalls(&this, &replicas, &mut waits);
-        note_elections(&this, &replicas, &mut terms);
-        open_tables::note(&this);
+        let groups = replicas.all();
+        note_stalls(replicas.node, &problems, &groups, &mut waits);
+        note_elections(replicas.node, &problems, &groups, &mut terms);
+        open_tables::note(&replicas, &problems);
     }
 }
 
 /// Lists the stalled replicas. `waits` holds what each replica waited for in the last poll, and in how many polls it has.
-fn note_stalls(this: &ThisNode, replicas: &[Group], waits: &mut BTreeMap<PartitionId, (Wait, u32)>) {
+fn note_stalls(node: NodeId, problems: &Problems, groups: &[Group], waits: &mut BTreeMap<PartitionId, (Wait, u32)>) {
     let before = std::mem::take(waits);
     let mut stalled = BTreeMap::<_, Vec<_>>::new();
-    for group in replicas {
+    for group in groups {
         let Some(wait) = Wait::of(group) else { continue };
         let polls = before.get(&group.partition()).filter(|(last, _)| *last == wait).map_or(1, |(_, polls)| polls + 1);
         waits.insert(group.partition(), (wait, polls));
@@ -94,28 +95,27 @@ fn note_stalls(this: &ThisNode, replicas: &[Group], waits: &mut BTreeMap<Partiti
         }
     }
 
-    let node = this.node;
-    let problems = stalled.into_iter().map(|((code, severity, what, remedy), ids)| {
+    let stalls = stalled.into_iter().map(|((code, severity, what, remedy), ids)| {
         Problem::new(code, severity, format!("in {}, {node} {what}", named(&ids)), remedy).on(node)
     });
-    this.problems.note("progress", problems);
+    problems.note("progress", stalls);
 }
 
 /// Records the new unplanned elections, and logs one line for each lost leader. `terms` holds those already recorded.
-fn note_elections(this: &ThisNode, replicas: &[Group], terms: &mut BTreeMap<PartitionId, u64>) {
+fn note_elections(node: NodeId, problems: &Problems, groups: &[Group], terms: &mut BTreeMap<PartitionId, u64>) {
     let before = std::mem::take(terms);
     let mut lost = BTreeMap::<NodeId, Vec<_>>::new();
-    for group in replicas {
+    for group in groups {
         let Some((term, former)) = group.unplanned_election() else { continue };
         terms.insert(group.partition(), term);
         if before.get(&group.partition()) != Some(&term) {
-            this.problems.note_election(group.partition(), term);
+            problems.note_election(group.partition(), term);
             lost.entry(former).or_default().push(group.partition());
         }
     }
 
     for (former, ids) in lost {
-        tracing::warn!(node = %this.node, "unplanned election in {}: the leader {former} was lost without handing over", named(&ids));
+        tracing::warn!(%node, "unplanned election in {}: the leader {former} was lost without handing over", named(&ids));
     }
 }
 
