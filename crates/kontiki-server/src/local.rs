@@ -491,11 +491,8 @@ impl Endpoint for Local {
     fn map(&self, time: Duration) -> Answer<PartitionMap> {
         let local = self.clone();
         async move {
-            let map = if local.is_internal {
-                local.this.standing.advertised_map()
-            } else {
-                local.this.standing.embedded_map(time).await?
-            };
+            let standing = &local.this.standing;
+            let map = if local.is_internal { standing.advertised_map() } else { standing.embedded_map(time).await? };
             Ok(Arc::unwrap_or_clone(map))
         }
         .boxed()

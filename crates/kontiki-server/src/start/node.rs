@@ -278,11 +278,9 @@ impl Node {
     /// It also returns if a copy of the directory runs elsewhere, or if the other members have gone on without this restored node.
     /// The message then explains how to proceed.
     pub async fn lost(&self) -> Error {
-        let why = self.parts.this.standing.lost().await;
-        Error::new(
-            if self.parts.this.standing.has(Cause::StartsAgain) { ErrorKind::Unavailable } else { ErrorKind::Storage },
-            why,
-        )
+        let standing = &self.parts.this.standing;
+        let why = standing.lost().await;
+        Error::new(if standing.has(Cause::StartsAgain) { ErrorKind::Unavailable } else { ErrorKind::Storage }, why)
     }
 
     /// The replicas, for tools that observe a node from inside its process; `None` once it has stopped. Holding them

@@ -1,4 +1,4 @@
-//! The shared state and counters of a running node. Background loops write them, and calls read them.
+//! The shared state of a running node, divided among owners. Background loops write it, and calls read it.
 
 pub(crate) mod access;
 pub(crate) mod admission;

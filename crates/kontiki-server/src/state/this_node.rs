@@ -1,5 +1,6 @@
-//! The state of this node: its identity, its replicas, its faults, and its copy of the map. Background loops update it, and
-//! calls read it.
+//! The bundle of a node's owners, for `Local`, the services, and the loops that use most of them. `start/assembly.rs` builds it.
+//!
+//! **Invariant:** the bundle has no logic. A rule belongs to the owner whose question it answers.
 
 use std::sync::Arc;
 
@@ -29,58 +30,49 @@ pub(crate) type ThisNode = Arc<Parts>;
 
 /// The parts that a node is made of.
 pub(crate) struct Parts {
+    // What is fixed at the start.
     pub node: NodeId,
-    /// The program's version.
     pub version: &'static str,
-    /// The cluster level, which determines the features that may be used.
-    pub level: ClusterLevel,
-    /// The data directory, and the threads for blocking work.
-    pub disk: Disk,
-    /// Which replicas are open or broken here?
-    pub replicas: Arc<Replicas>,
-    /// What does this node's replica of the system partition hold?
-    pub system: Arc<SystemPartition>,
-    /// May this caller do this? It is not shared, so that a call reaches the rules as directly as through `access`.
-    pub authorizer: Authorizer,
-    /// Who is this node?
-    pub own: Arc<OwnIdentity>,
-    /// How does this node call other nodes?
-    pub network: Arc<Network>,
-    /// May this node serve, is it ready, and if not, why?
-    pub standing: Arc<Standing>,
-    /// What do we know of each other node?
-    pub peers: Arc<KnownPeers>,
-    /// The node's copy of the map.
-    pub map: Arc<MapCopy>,
-    /// The node's TLS layer and its copy of the access rules.
-    pub access: Arc<Access>,
-    /// The wall clock, in ms since the Unix epoch.
+    pub started: Instant,
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
+
+    // The owners. `authorizer` and `fitness` are held inline, because every get or put reads them.
+    pub own: Arc<OwnIdentity>,
+    pub standing: Arc<Standing>,
+    pub replicas: Arc<Replicas>,
+    pub disk: Disk,
+    pub system: Arc<SystemPartition>,
+    pub map: Arc<MapCopy>,
+    pub level: ClusterLevel,
+    pub access: Arc<Access>,
+    pub authorizer: Authorizer,
+    pub network: Arc<Network>,
+    pub peers: Arc<KnownPeers>,
+    pub fitness: Fitness,
+    pub problems: Arc<Problems>,
+
+    // The state of single features, each described in its own file.
+    pub admission: Arc<Admission>,
+    /// `None` without a memory budget.
+    pub buffers: Option<Arc<Buffers>>,
+    pub feeds: Feeds,
+    pub meters: Meters,
+    pub usage: UsageBook,
+    pub transactions: Transactions,
+    pub leaders: Leaders,
+    pub repartitioning: Repartitioning,
+
+    // Observation.
+    pub metrics: Metrics,
+    pub slow_calls: SlowCalls,
+    pub loops: Loops,
+
     /// The queue of audit rows (user and text) for changes outside the system partition.
     pub audit: mpsc::Sender<(String, String)>,
-    /// Admission control.
-    pub admission: Arc<Admission>,
-    /// The memory pools for requests and responses, or `None` without a memory budget.
-    pub buffers: Option<Arc<Buffers>>,
-    /// The watched replicas.
-    pub feeds: Feeds,
-    /// The node's metrics.
-    pub metrics: Metrics,
-    /// The node's slow calls.
-    pub slow_calls: SlowCalls,
     /// Set when the node begins to stop and accepts no new work.
     pub stopping: CancellationToken,
     /// Set when the stopping node aborts its remaining work.
     pub aborting: CancellationToken,
-    pub started: Instant,
-    pub loops: Loops,
-    pub leaders: Leaders,
-    pub transactions: Transactions,
-    pub repartitioning: Repartitioning,
-    pub meters: Meters,
-    pub usage: UsageBook,
-    pub fitness: Fitness,
-    pub problems: Arc<Problems>,
     /// Held during a replica check that a caller has requested.
     pub requested_check: tokio::sync::Mutex<()>,
 }

@@ -108,10 +108,8 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
 
     // The release that a lower limit keeps a rollback open for does not know the file READMITTED.
     if this.level.known() < Level::MEMBERSHIP {
-        return this.standing.exclude(
-            Cause::Lost,
-            format!("{why}; mount its volume, or empty the data directory of this node and start it again"),
-        );
+        let why = format!("{why}; mount its volume, or empty the data directory of this node and start it again");
+        return this.standing.exclude(Cause::Lost, why);
     }
 
     let replicas = groups.all();
@@ -119,10 +117,8 @@ async fn yield_to(this: &ThisNode, rival: &Answer) {
     let data = replicas.iter().filter(|group| group.partition() != PartitionId::SYSTEM);
     // An entry that is not applied here may be an acknowledged write.
     if data.map(|group| group.status()).any(|now| now.clock > Version::ZERO || now.last_next > now.applied_next.max(1)) {
-        return this.standing.exclude(
-            Cause::StartsAgain,
-            format!("{why}; a write may have arrived as it stopped, so start this node again, and choose"),
-        );
+        let why = format!("{why}; a write may have arrived as it stopped, so start this node again, and choose");
+        return this.standing.exclude(Cause::StartsAgain, why);
     }
 
     let node = this.node;
