@@ -42,6 +42,9 @@ pub(crate) const PREFIX_BYTES: usize = 16;
 /// A longer header is treated as corrupt. A header for 1024 groups with the largest hard states is smaller than this.
 const HEADER_BYTES_MAX: u32 = 64 * 1024 * 1024;
 
+/// No log reaches this many segments or frames, and counting on from here cannot overflow.
+const COUNT_MAX: u64 = 1 << 62;
+
 const HAS_VOTE: u8 = 1;
 const HAS_COMMITTED: u8 = 2;
 const HAS_PURGED: u8 = 4;
@@ -153,7 +156,15 @@ impl Header {
         for _ in 0..count {
             header.groups.push(take_group(&mut cursor)?);
         }
-        cursor.0.iter().all(|byte| *byte == 0).then_some(header)
+        let is_padding = cursor.0.iter().all(|byte| *byte == 0);
+        (is_padding && header.is_possible()).then_some(header)
+    }
+
+    /// Returns whether a log can have written these numbers.
+    fn is_possible(&self) -> bool {
+        let is_count = |number| (1..COUNT_MAX).contains(&number);
+        let is_ordered = |bounds: Bounds| bounds.first <= bounds.next.unwrap_or_default();
+        is_count(self.id) && is_count(self.first_sequence) && self.groups.iter().all(|(_, state)| is_ordered(state.bounds))
     }
 }
 
@@ -249,6 +260,17 @@ mod tests {
         }
         for cut in 0..bytes.len() {
             assert!(Header::decode("x", &bytes[..cut]).is_err(), "cut at {cut}");
+        }
+    }
+
+    #[test]
+    fn numbers_that_no_log_writes_are_refused_despite_their_checksum() {
+        let bounds = Bounds { first: 9, next: Some(5), purged: None };
+        let groups = vec![(PartitionId(1), HardState { bounds, ..HardState::default() })];
+        for impossible in
+            [Header { first_sequence: 0, ..header() }, Header { id: u64::MAX, ..header() }, Header { groups, ..header() }]
+        {
+            assert!(Header::decode("x", &impossible.encode()).is_err(), "{impossible:?}");
         }
     }
 
