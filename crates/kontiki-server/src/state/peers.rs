@@ -150,6 +150,11 @@ impl KnownPeers {
             record.failures = record.failures.saturating_add(1);
         }
 
+        // A peer that has crashed refuses probes too. The connection is lost, so the next answer proves that it accepts new ones.
+        if matches!(answered, Err(TransportError::Unreachable(_))) {
+            record.failed_probes = record.failed_probes.filter(|(defect, _)| *defect != Defect::BlocksConnections);
+        }
+
         // An outage says nothing about the speed of the link afterwards.
         if record.is_broken() {
             record.late = 0;
@@ -322,5 +327,22 @@ mod tests {
         assert_eq!(peers.answered(), [(PEER, true)].into());
         peers.keep_only(&[NodeId(3)]);
         assert!(peers.round_trips_us().is_empty() && peers.answered().is_empty(), "it is no member any more");
+    }
+
+    #[test]
+    fn a_probe_that_meets_a_crash_does_not_count_against_the_restarted_peer() {
+        let is_proven_after_restart = |defect: Defect| {
+            let peers = KnownPeers::default();
+            let note = |answered| peers.note(PEER, Instant::now(), answered, REQUEST_TIMEOUT);
+            (0..TIMELY_MIN).for_each(|_| note(Ok(())));
+            peers.note_probe(PEER, Some(defect));
+            assert_eq!(peers.report()[&PEER].answered_ago_ms, None);
+
+            note(Err(TransportError::Unreachable("x".into())));
+            note(Ok(()));
+            peers.report()[&PEER].answered_ago_ms.is_some()
+        };
+        assert!(is_proven_after_restart(Defect::BlocksConnections));
+        assert!(!is_proven_after_restart(Defect::DropsLargePackets), "a ping is too small to disprove that");
     }
 }
