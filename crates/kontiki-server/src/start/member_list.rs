@@ -216,7 +216,8 @@ impl MemberList {
         if let Some(shared) = &self.shared {
             return format!(
                 "{shared} in members leads to this node and to other machines, so it waits to join a cluster there; to create \
-                 one, give each node an address of its own in advertise, and list those in members"
+                 one, give each node an address of its own in advertise, and list those in members; if the name \
+                 stands only for this machine, set advertise to {shared}"
             );
         }
 

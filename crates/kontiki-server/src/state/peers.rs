@@ -83,6 +83,8 @@ struct Peer {
     failed_probes: Option<(Defect, u32)>,
     /// The moving average of the round trips. An unreachable peer has none.
     round_trip_us: Option<u64>,
+    /// The round trips of the last three pings, or 0 for one that was not answered.
+    latest_us: [u64; 3],
     /// The fsync latency that the peer has reported in the last round, or 0.
     fsync_us: u64,
     /// The condition of its storage, if it has responded in the last round.
@@ -101,6 +103,9 @@ impl Peer {
         };
         let took_us = took.map(|took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1));
         self.round_trip_us = took_us.map(|us| (self.round_trip_us.unwrap_or(us) * (SMOOTHING - 1) + us) / SMOOTHING);
+
+        self.latest_us.rotate_right(1);
+        self.latest_us[0] = took_us.filter(|_| answered.is_ok()).unwrap_or(0);
     }
 
     fn is_broken(&self) -> bool {
@@ -268,6 +273,13 @@ impl KnownPeers {
         self.peers.lock().iter().filter_map(|(peer, record)| Some((*peer, record.round_trip_us?))).collect()
     }
 
+    /// Returns the shortest of the last three round trips, for the peers that have answered all three. Unlike the average, it does
+    /// not rise when a peer pauses.
+    pub(crate) fn sustained_round_trips_us(&self) -> BTreeMap<NodeId, u64> {
+        let shortest = |record: &Peer| record.latest_us.into_iter().min().filter(|us| *us > 0);
+        self.peers.lock().iter().filter_map(|(peer, record)| Some((*peer, shortest(record)?))).collect()
+    }
+
     /// Returns a peer's average round trip and its fsync latency, if it has answered the last ping.
     pub(crate) fn latencies(&self, peer: NodeId) -> Option<(Duration, Duration)> {
         let peers = self.peers.lock();
@@ -327,6 +339,19 @@ mod tests {
         assert_eq!(peers.answered(), [(PEER, true)].into());
         peers.keep_only(&[NodeId(3)]);
         assert!(peers.round_trips_us().is_empty() && peers.answered().is_empty(), "it is no member any more");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_is_no_sustained_delay() {
+        let peers = KnownPeers::default();
+        let mut sustained_ms = Vec::new();
+        for took_ms in [Some(1), Some(1), Some(900), None, Some(90), Some(80), Some(70)] {
+            let sent = Instant::now();
+            tokio::time::advance(Duration::from_millis(took_ms.unwrap_or(1000))).await;
+            peers.note(PEER, sent, took_ms.map(drop).ok_or_else(|| TransportError::Timeout("x".into())), REQUEST_TIMEOUT);
+            sustained_ms.push(peers.sustained_round_trips_us().get(&PEER).map(|us| us / 1000));
+        }
+        assert_eq!(sustained_ms, [None, None, Some(1), None, None, None, Some(70)]);
     }
 
     #[test]

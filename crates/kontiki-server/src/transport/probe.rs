@@ -63,9 +63,12 @@ pub(super) async fn run(dial: &dyn Dial, addr: String, ping: v1::PingRequest, ke
     }
 
     let large = v1::PingRequest { padding: Bytes::from_static(&PADDING), ..ping };
-    let deadline = Instant::now() + TRANSFER_TIME_MAX;
+    let sent = Instant::now();
+    let deadline = sent + TRANSFER_TIME_MAX;
     match unless_stalled(within, Some(deadline), || activity.last_transfer(), client.ping(large)).await {
         Some(Ok(_)) => Probed::Sound,
+        // Lost packets cause an error only once a keep-alive has given up. An earlier one comes from a peer that refuses or stops.
+        Some(Err(_)) if sent.elapsed() < keep_alive.timeout => Probed::Inconclusive,
         _ if Instant::now() >= deadline => Probed::Inconclusive,
         _ => Probed::Defective(Defect::DropsLargePackets),
     }

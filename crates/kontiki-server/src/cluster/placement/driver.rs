@@ -127,7 +127,7 @@ pub(crate) async fn run(
         }
 
         let leads = |node| driver.this.replicas.all().iter().any(|group| group.leader() == Some(node));
-        driver.slowness.observe(&driver.this.peers.round_trips_us(), leads);
+        driver.slowness.observe(&driver.this.peers.sustained_round_trips_us(), leads);
 
         let system = driver.this.replicas.get(PartitionId::SYSTEM).filter(Group::is_leader);
         pause = match system {
