@@ -85,3 +85,28 @@ async fn two_nodes_that_are_emptied_at_once_do_not_hinder_each_other() {
     until_tidy(&cluster, &load.client).await;
     load.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_departure_that_names_no_store_counts_only_for_a_node_that_has_left() {
+    /// The file that version 0.1.11 writes, with one remaining member.
+    const DEPARTURE: &[u8] = b"\x01\x01\x01\x0b127.0.0.1:1\x2f\xaf\xba\x59";
+
+    let mut cluster = Cluster::start(3, cuts()).await;
+    let addrs = cluster.addrs();
+    cluster.add(Server::joining(cluster.folder(), 4, &addrs)).await;
+    let client = cluster.client().await;
+    let restart_with_departure = async |node: &mut Server| {
+        assert!(node.stop().await.success());
+        std::fs::write(node.data().join("DEPARTURE"), DEPARTURE).expect("written");
+        node.start();
+        node.ready().await.unwrap_or_else(|why| panic!("{why}"));
+    };
+
+    restart_with_departure(cluster.node(4)).await;
+    let log = cluster.node(4).log_text();
+    assert!(!log.contains("joins as a new node"), "a member has set its data aside: {log}");
+
+    program::run_at(&addrs, &["node", "decommission", "4", "--wait"]).await.expect_ok();
+    restart_with_departure(cluster.node(4)).await;
+    until("the node has joined again", &cluster, &client, |map| map.node(NodeId(5)).is_some()).await;
+}

@@ -28,9 +28,14 @@ pub(crate) enum Departure {
         /// The addresses of the remaining members.
         members: Vec<String>,
     },
+    /// Version 0.1.11 has recorded a completed departure, of this store or of a predecessor.
+    Unclaimed {
+        /// As in `Completed`.
+        members: Vec<String>,
+    },
 }
 
-/// The contents of the file. Those of version 0.1.11 name no store, and count for any.
+/// The contents of the file. Those of version 0.1.11 name no store.
 #[derive(Serialize, Deserialize)]
 enum Stored {
     Begun,
@@ -50,14 +55,21 @@ impl Departure {
         small_file::write(dir.root()?.as_ref(), DEPARTURE_FILE, &self.into_stored(store))
     }
 
+    /// Deletes the file durably. Blocking.
+    pub(crate) fn remove(dir: &dyn DataDir) -> io::Result<()> {
+        let root = dir.root()?;
+        root.remove(DEPARTURE_FILE)?;
+        root.sync_dir()
+    }
+
     fn from_stored(stored: Stored, store: StoreId) -> Option<Self> {
         match stored {
             Stored::Begun => Some(Self::Begun),
             Stored::BegunBy(writer) => (writer == store).then_some(Self::Begun),
-            Stored::Completed(mut members) => {
-                let writer = members.pop_if(|last| last.ends_with(STORE_SUFFIX));
-                writer.is_none_or(|writer| writer == as_address(store)).then_some(Self::Completed { members })
-            }
+            Stored::Completed(mut members) => match members.pop_if(|last| last.ends_with(STORE_SUFFIX)) {
+                Some(writer) => (writer == as_address(store)).then_some(Self::Completed { members }),
+                None => Some(Self::Unclaimed { members }),
+            },
         }
     }
 
@@ -68,6 +80,7 @@ impl Departure {
                 members.push(as_address(store));
                 Stored::Completed(members)
             }
+            Self::Unclaimed { members } => Stored::Completed(members),
         }
     }
 }
@@ -106,8 +119,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_names_no_store_counts() {
+    fn a_file_that_names_no_store_is_read() {
         assert_eq!(read(b"\x01\x00", WRITER), Some(Departure::Begun));
-        assert_eq!(read(b"\x01\x01\x01\x03a:1", WRITER), Some(completed()));
+        assert_eq!(read(b"\x01\x01\x01\x03a:1", WRITER), Some(Departure::Unclaimed { members: vec!["a:1".to_owned()] }));
     }
 }

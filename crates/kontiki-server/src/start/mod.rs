@@ -15,5 +15,6 @@ mod own_port;
 pub(crate) mod running;
 mod site;
 mod sockets;
+mod unclaimed_departure;
 mod upkeep;
 pub(crate) mod watchdog;

@@ -26,6 +26,7 @@ use crate::start::joining::{self, Newcomer};
 use crate::start::member_list::{MemberList, Naming, advertised};
 use crate::start::own_port::{Prober, answer_probes};
 use crate::start::sockets::Sockets;
+use crate::start::unclaimed_departure;
 use crate::state::access::Access;
 use crate::transport::handshake::{Acceptor, secured};
 use crate::transport::incoming::{HTTP_SHARE, Incoming, turn_away};
@@ -132,8 +133,13 @@ impl Member {
         let finds_itself = settings.finds_itself;
         let Settings { env, options, tls_only, .. } = settings;
         let Ports { sockets, probes, .. } = ports;
-        let Opened { dir, mut known, store, rules, last_members, readmitted, rejoins } =
-            open_dir(env, options, finds_itself).await?;
+        let mut opened = open_dir(env, options, finds_itself).await?;
+        if opened.unclaimed_departure.is_some() {
+            opened.settle_departure(env, options, &sockets.addr, tls_only.grpc).await?;
+            opened = open_dir(env, options, finds_itself).await?;
+        }
+
+        let Opened { dir, mut known, store, rules, last_members, readmitted, rejoins, .. } = opened;
         if let Some(list) = &mut list {
             probes.note("it looks for its own address among the members");
             let prober = Prober { dial: env.dial.as_ref(), listen: env.listen.as_ref(), store };
@@ -207,6 +213,22 @@ struct Opened {
     rules: Policy,
     readmitted: Option<Readmitted>,
     rejoins: bool,
+    /// The addresses in a departure that names no store.
+    unclaimed_departure: Option<Vec<String>>,
+}
+
+impl Opened {
+    /// Asks the cluster whether the unclaimed departure is this store's, records the answer, and unlocks the directory.
+    async fn settle_departure(self, env: &Env, options: &NodeOptions, bound: &str, is_tls_only: bool) -> Result<(), Error> {
+        let (Some(identity), Some(members)) = (self.known, self.unclaimed_departure) else { return Ok(()) };
+        let guard = options.security.guard(env, identity.store, vec![advertised(options, Some(&identity), bound)], "h2")?;
+        let access = Arc::new(Access::new(guard, self.rules, options.security.rules_max_age));
+        let dial = secured(&env.dial, &access, is_tls_only);
+
+        let is_active = unclaimed_departure::is_active(&dial, &identity, members.iter().chain(&options.join)).await;
+        let own = (!is_active).then_some(Departure::Completed { members });
+        unclaimed_departure::settle(env, self.dir, &identity, own).await
+    }
 }
 
 /// Opens the data directory. If the node has no configured id (`finds_itself`), the directory's node id is checked later.
@@ -223,6 +245,10 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
         let told_to_join = known.as_ref().filter(|_| !options.join.is_empty());
         let departure = told_to_join.and_then(|known| Departure::read(dir.as_ref(), known.store));
         let rejoins = departure == Some(Departure::Begun);
+        let unclaimed_departure = match &departure {
+            Some(Departure::Unclaimed { members }) => Some(members.clone()),
+            _ => None,
+        };
         if let Some(Departure::Completed { members }) = departure
             && let Some(former) = known.take()
         {
@@ -232,7 +258,8 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
 
         let store = known.as_ref().map_or_else(|| identity::new_store(dir.as_ref(), seed), |known| Ok(known.store))?;
         let rules = directory::rules::open(dir.as_ref(), known.is_none(), &options)?;
-        Ok(Opened { last_members: directory::members::read(dir.as_ref()), dir, known, store, rules, readmitted, rejoins })
+        let last_members = directory::members::read(dir.as_ref());
+        Ok(Opened { last_members, dir, known, store, rules, readmitted, rejoins, unclaimed_departure })
     })
     .await?
 }
