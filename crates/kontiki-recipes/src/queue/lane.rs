@@ -107,10 +107,12 @@ impl Lane {
                 self.order_key_bytes += ORDER_KEY_BYTES + order_key.len();
             }
 
+            // A job behind an uncached one would occupy the cache for long, and leave no room to prefetch its predecessors.
+            let runs_soon = fifo.len() <= 1 || fifo.back().is_some_and(|last| self.cache.contains_key(&last.number));
             fifo.push_back(Waiting { number, size_bytes: stored.size_bytes() });
             self.jobs += 1;
             self.job_bytes += stored.size_bytes();
-            if !is_inherited {
+            if runs_soon && !is_inherited {
                 self.cache_if_room(stored);
             }
         }
@@ -223,5 +225,20 @@ mod tests {
         lane.wake(&first.order_key);
         let again = lane.begin_run().unwrap();
         assert_eq!((lane.cache_bytes, again.number, again.cached, again.prefetch.len()), (0, first.number, None, 5));
+    }
+
+    #[test]
+    fn the_end_of_a_backlog_leaves_the_cache_to_the_jobs_that_run_next() {
+        let mut lane = Lane::new(Version(1), Bytes::new(), BTreeSet::new());
+        read(&mut lane, true, 2);
+        for _ in 0..12 {
+            let job = lane.begin_run().unwrap();
+            assert!(job.cached.is_some());
+            read(&mut lane, true, 4);
+            lane.remove_first(&job.order_key, Vec::new());
+        }
+
+        let uncached = lane.begin_run().unwrap();
+        assert_eq!((uncached.cached, uncached.prefetch.len()), (None, 5));
     }
 }
