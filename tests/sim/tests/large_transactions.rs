@@ -193,6 +193,22 @@ fn a_scanned_page_hides_no_write_that_the_closure_has_learned_of_through_the_cli
 }
 
 #[test]
+fn an_unchecked_error_does_not_rest_on_a_scanned_page() {
+    at_level(Level::NEWEST, async |cluster, client| {
+        let rival = cluster.client().await?;
+        let find = async |tx: &mut Transaction| {
+            client.put("log", "").await?;
+            if tx.scan(ScanOptions::prefix("cart/")).await?.is_empty() {
+                rival.put("cart/tea", "").await?;
+            }
+            tx.get("cart/tea").await?.ok_or_else(|| Error::new(ErrorKind::Other, "the row is missing"))
+        };
+        client.transact(find).await?;
+        Ok(())
+    });
+}
+
+#[test]
 fn a_write_depends_on_hundreds_of_ranges() {
     at_level(Level::NEWEST, async |cluster, client| {
         let rival = cluster.client().await?;
