@@ -150,6 +150,42 @@ def test_scanned_rows_and_adjacent_ranges_fit_the_limits_of_an_older_level():
             client.transact(query)
 
 
+@pytest.mark.parametrize("width", [1, 2])
+def test_ranges_of_different_versions_count_once_and_miss_no_insert(width, monkeypatch):
+    call = _connection.Connection.call
+
+    async def insert_after_validation(self, method, *args):
+        response = await call(self, method, *args)
+        if method is _connection.VALIDATE and len(runs) == 2:
+            monkeypatch.setattr(_connection.Connection, "call", call)
+            other.put("k/00/late", "")
+        return response
+
+    def body(tx):
+        keys = set()
+        for number in range(40):
+            # This write is above the versions of all earlier scans, and is no conflict.
+            other.put(f"k/{number + width - 1:02}", "")
+            for row in tx.scan(start=f"k/{number:02}", end=f"k/{number + width:02}"):
+                keys.add(tx.get(row.key).key)
+            if number == 20 and not runs:
+                other.put("k/00/early", "")
+        runs.append(keys & {b"k/00/early", b"k/00/late"})
+        tx.put("done", "")
+
+    runs = []
+    with (
+        start_node("--level-max", "16") as node,
+        Client(node.address, timeout=120) as db,
+        Client(node.address, timeout=120) as other,
+    ):
+        node.run("partition", "split", "--at", "k/20")
+        monkeypatch.setattr(_connection.Connection, "call", insert_after_validation)
+        db.transact(body)
+        assert runs == [set(), {b"k/00/early"}, {b"k/00/early", b"k/00/late"}]
+        assert db.get("done")
+
+
 def test_get_of_a_scanned_row_needs_no_call_until_the_body_uses_the_client(db, monkeypatch):
     def body(tx):
         scanned = tx.scan("k/")
@@ -335,6 +371,62 @@ def test_ambiguous_write_outside_a_transaction_is_not_repeated(db, monkeypatch):
     with pytest.raises(kv.InvalidError, match="has read the key b'attempts'"):
         db.transact(body)
     assert db.get("attempts").value == b"1"
+
+
+@pytest.mark.parametrize("is_ambiguous", [False, True])
+def test_exception_after_an_outside_add_stands_although_a_read_is_outdated(db, split, monkeypatch, is_ambiguous):
+    call = _connection.Connection.call
+
+    async def lose_reply(self, method, *args):
+        response = await call(self, method, *args)
+        if method is _connection.WRITE and is_ambiguous:
+            raise kv.AmbiguousError("the reply is lost")
+        return response
+
+    def body(tx):
+        db.get("settings")
+        tx.get("a")
+        tx.scan("k/")
+        with monkeypatch.context() as patch, suppress(kv.AmbiguousError):
+            patch.setattr(_connection.Connection, "call", lose_reply)
+            db.add("refusals")
+        tx.get("z")
+        if not runs:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(db.write, Batch().put("a", "").put("k/1", "")).result()
+        runs.append(None)
+        raise KeyError("own")
+
+    runs = []
+    split("m")
+    monkeypatch.setattr(_transaction, "_ERROR_CHECK_MAX", 60.0)
+    with pytest.raises(KeyError, match="own"):
+        db.transact(body)
+    assert db.get("refusals").value == b"1"
+
+
+@pytest.mark.parametrize("cause", ["torn get", "torn scan", "own write", "newer get", "failed condition"])
+def test_exception_after_an_outside_add_is_dropped_if_the_body_has_seen_two_states(db, monkeypatch, cause):
+    def body(tx):
+        db.add("runs")
+        a = tx.scan("a") if cause == "torn scan" else tx.get("a")
+        tx.get("b")
+        if a:
+            return
+
+        if cause == "own write":
+            db.put("a", "")
+        else:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(db.write, Batch().put("a", "").put("z", "")).result()
+        if cause == "failed condition":
+            db.write(Batch().if_absent("a").put("a", ""))
+        if cause == "own write" or (db if cause == "newer get" else tx).get("z"):
+            raise KeyError("a")
+
+    monkeypatch.setattr(_transaction, "_ERROR_CHECK_MAX", 60.0)
+    db.transact(body)
+    assert db.get("runs").value == b"2"
 
 
 @pytest.mark.parametrize("swallows", [False, True])

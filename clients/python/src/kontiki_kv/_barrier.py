@@ -23,7 +23,7 @@ _NARROW_BARRIERS_MAX = 2
 _VERSION_MAX = 2**64 - 1
 
 
-def _union(spans: Iterable[Span]) -> list[Span]:
+def union(spans: Iterable[Span]) -> list[Span]:
     """Returns the same keys as sorted spans that do not touch."""
     merged: list[Span] = []
     for start, end in sorted(spans):
@@ -46,7 +46,7 @@ class Snapshot(NamedTuple):
 
     def _covers(self, start: bytes, end: bytes) -> bool:
         at = bisect_right(self.spans, start, key=lambda span: span[0])
-        return bool(end and start >= end) or (at > 0 and _union([self.spans[at - 1], (start, end)]) == [self.spans[at - 1]])
+        return bool(end and start >= end) or (at > 0 and union([self.spans[at - 1], (start, end)]) == [self.spans[at - 1]])
 
 
 class Barriers:
@@ -72,7 +72,7 @@ class Barriers:
 
     def note_conflict(self, reads: Iterable[Span], is_late: bool, timeout: float) -> None:
         """Records a run. `is_late` says that the transaction has no time for many more, and `timeout` limits the next barrier."""
-        self._reads = _union([*self._reads, *reads])
+        self._reads = union([*self._reads, *reads])
         self._conflicts += 1
         self._is_late = is_late
         self._timeout = timeout
@@ -115,4 +115,4 @@ class Barriers:
 
         response = await self._scope.writer.write(request, deadline)
         self._committed += 1
-        return Snapshot(response.version, _union(spans))
+        return Snapshot(response.version, union(spans))

@@ -2,6 +2,7 @@
 
 from bisect import bisect_left, bisect_right
 
+from ._barrier import union
 from ._outside import Outside, Span
 from ._proto import kv_pb2
 
@@ -42,7 +43,7 @@ class Scans:
 
     def conditions(self, lookups: dict[bytes, kv_pb2.Lookup]) -> list[kv_pb2.Condition]:
         """Returns the conditions for the scans and for the gets, without those that another one implies."""
-        ranges = self._joined()
+        ranges = self._joined(self.ranges)
         conditions = []
         for key, lookup in lookups.items():
             at = bisect_right(ranges, key, key=lambda joined: joined[0]) - 1
@@ -54,11 +55,29 @@ class Scans:
             conditions.append(kv_pb2.Condition(key=start, unchanged=kv_pb2.Unchanged(end=end, since_version=since)))
         return conditions
 
-    def _joined(self) -> list[tuple[bytes, bytes, int]]:
+    def unjoined(self) -> list[Span]:
+        """Returns the scanned spans, if their ranges would be fewer conditions at one version."""
+        if len(self._joined(dict.fromkeys(self.ranges, 0))) >= len(self._joined(self.ranges)):
+            return []
+        return union(self.ranges)
+
+    def advance(self, versions: dict[Span, int], lookups: dict[bytes, kv_pb2.Lookup]) -> None:
+        """Records that the reads within each of the sorted spans are still true at its version."""
+        spans = list(versions)
+
+        def version_at(key: bytes) -> int:
+            at = bisect_right(spans, key, key=lambda span: span[0]) - 1
+            return versions[spans[at]] if at >= 0 and (not spans[at][1] or key < spans[at][1]) else 0
+
+        self.ranges = {span: version_at(span[0]) or since for span, since in self.ranges.items()}
+        for key, lookup in lookups.items():
+            lookup.clock = max(lookup.clock, version_at(key))
+
+    def _joined(self, ranges: dict[Span, int]) -> list[tuple[bytes, bytes, int]]:
         """Joins the ranges that overlap or adjoin, and were read at one version. A lower version could conflict forever."""
         keys = sorted(self._keys)
         joined: list[tuple[bytes, bytes, int]] = []
-        for (start, end), since in sorted(self.ranges.items(), key=lambda item: (item[0][0], item[1])):
+        for (start, end), since in sorted(ranges.items(), key=lambda item: (item[0][0], item[1])):
             if joined and (not joined[-1][1] or start <= joined[-1][1]):
                 first, last, version = joined[-1]
                 wider = last and end and max(last, end)

@@ -144,7 +144,9 @@ class Transaction:
         snapshot = self._reader.snapshot
         if snapshot and snapshot.covers(self._read_set()) and not self._outside.has_writes:
             return True
+        return await self._is_current(call_timeout)
 
+    async def _is_current(self, call_timeout: float = inf) -> bool:
         reads = [kv_pb2.ReadRange(start=key, since_version=lookup.clock) for key, lookup in self._keys.items()]
         reads += [kv_pb2.ReadRange(start=low, end=high, since_version=since) for (low, high), since in self._scans.ranges.items()]
         if len(reads) == 1 and not self._scans.ranges:
@@ -155,18 +157,66 @@ class Transaction:
         """Reads that do not fit together may have caused an exception, unless it reports an outage or a signal."""
         if isinstance(error, (AmbiguousError, UnavailableError)) or _is_from_signal_handler(error):
             return True
+        timeout = min(_ERROR_CHECK_MAX, (self._deadline - monotonic()) / 2)
+        deadline = monotonic() + timeout
         try:
-            return await self._validate(min(_ERROR_CHECK_MAX, (self._deadline - monotonic()) / 2))
+            if await self._validate(timeout):
+                return True
         except KontikiError:
             return True
 
+        # Another run would count twice. It is still needed if the body may have seen two states of the store.
+        outside = self._outside
+        if not outside.has_added or outside.has_read or outside.overwrites(self._read_set()):
+            return False
+        try:
+            return await self._was_consistent(deadline)
+        except KontikiError:
+            return False
+
+    async def _was_consistent(self, deadline: float) -> bool:
+        """Returns whether all reads were true at the version of the newest write that one of them may reflect."""
+        versions = [lookup.row.version or lookup.clock for lookup in self._keys.values()]
+        newest = max([*versions, *self._scans.ranges.values()])
+
+        behind = [key for key, lookup in self._keys.items() if lookup.clock < newest]
+        found = await self._scope.look_up(behind, kv_pb2.ReadLevel(snapshot_version=newest), deadline)
+        if any(lookup.row.version != self._keys[key].row.version for key, lookup in zip(behind, found, strict=True)):
+            return False
+
+        for (start, end), since in self._scans.ranges.items():
+            if since < newest and not await self._scope.was_unchanged(start, end, since, newest, deadline):
+                return False
+        return True
+
     async def _commit(self) -> bool:
         """Returns false after a conflict."""
-        request = self._guards._request
-        guards = len(request.conditions)
-        if not self._writes and not guards:
+        if not self._writes and not self._guards._request.conditions:
             return await self._validate()
-        request.namespace_id = self._scope.namespace_id
+        try:
+            return await self._write()
+        except InvalidError:
+            # The ranges may exceed a limit. Joining them costs round trips, which a commit that fits need not pay.
+            if not (spans := self._scans.unjoined()):
+                raise
+        return await self._advance(spans) and await self._write()
+
+    async def _advance(self, spans: list[Span]) -> bool:
+        """Gives the reads within each span one version. Returns false after a conflict."""
+        # A write to a span after a resumable scan gets a higher version than the scan. The validation notices the earlier ones.
+        versions = {}
+        for start, end in spans:
+            page = await self._scope.page(kv_pb2.ScanRequest(start=start, end=end, limit=1), self._deadline)
+            versions[start, end] = page.snapshot_version
+
+        if not await self._is_current():
+            return False
+        self._scans.advance(versions, self._keys)
+        return True
+
+    async def _write(self) -> bool:
+        request = kv_pb2.WriteRequest(conditions=self._guards._request.conditions, namespace_id=self._scope.namespace_id)
+        guards = len(request.conditions)
         request.conditions.extend(self._scans.conditions(self._keys))
         request.ops.extend(op for _, ops in self._writes.values() for op in ops)
         try:
