@@ -65,6 +65,7 @@ fn registered() -> Vec<String> {
     let mut names = vec!["kontiki_disk_size".to_owned(), "kontiki_disk_free".to_owned()];
     for path in folder.map(|entry| entry.expect("readable").path()).chain(files) {
         let source = std::fs::read_to_string(path).expect("a source file");
+        let source = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         for (before, literal) in source.split('"').zip(source.split('"').skip(1)) {
             let calls = [".register(", ".register_with_unit(", ".encode_descriptor("];
             if literal.starts_with("etcd_") {
