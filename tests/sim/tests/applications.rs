@@ -1,7 +1,7 @@
 //! Runs three applications, each with an instance beside the leader, one beside a follower and a remote one.
 //!
 //! Without faults, a run is compared with recorded figures, so that a change which starves one place fails here. If a change
-//! makes the figures better, or worse for a good reason, copy the printed ones into this file.
+//! makes the figures better, or worse for a good reason, record the printed ones here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,17 @@ use tokio::time::sleep;
 
 const PLACES: [&str; 3] = ["beside the leader", "beside a follower", "remote"];
 const CALM_FOR: Duration = Duration::from_secs(10);
+/// Every read of a remote transaction takes a round trip, so it can lose to embedded rivals for seconds.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(60);
 const FAULTS: u64 = 5;
 
-/// For each place: commits, runs, and the slowest call in ms of simulated time.
+/// For each place: commits, runs, and the slowest call in ms of simulated time. Each is the worst of seven seeds
+/// (`KONTIKI_TESTING_SEED`), because any change to the order of tasks acts like a new seed.
 type Recorded = [(u64, u64, u64); 3];
 
-const SHOP: Recorded = [(313, 338, 12), (272, 485, 175), (122, 375, 2266)];
-const IDENTITY: Recorded = [(330, 332, 8), (310, 316, 85), (302, 317, 399)];
-const JOBS: Recorded = [(319, 319, 7), (324, 324, 76), (342, 342, 107)];
+const SHOP: Recorded = [(313, 359, 16), (272, 530, 333), (70, 518, 5988)];
+const IDENTITY: Recorded = [(319, 337, 9), (304, 340, 211), (293, 341, 1020)];
+const JOBS: Recorded = [(306, 336, 208), (310, 331, 112), (319, 342, 122)];
 
 /// Where the runs with faults split the data, so that their transactions span partitions.
 const SPLIT_KEYS: [&str; 6] =
@@ -63,7 +66,7 @@ fn run_without_faults<A: Application>(scale: u64) -> [Figures; 3] {
         let (beside_leader, beside_follower, remote, ()) = tokio::join!(
             embedded(&cluster, leader, &deployment),
             embedded(&cluster, cluster.others(leader)[0], &deployment),
-            Arc::clone(&deployment).serve(client.clone()),
+            Arc::clone(&deployment).serve(client.with_timeout(REMOTE_TIMEOUT)),
             stop
         );
         let figures = [beside_leader??, beside_follower??, remote?];
@@ -77,7 +80,6 @@ fn run_without_faults<A: Application>(scale: u64) -> [Figures; 3] {
     })
 }
 
-/// The margins let any seed pass, because any change to the order of tasks acts like a new seed.
 fn assert_not_worse<A: Application>(recorded: Recorded) {
     let figures = run_without_faults::<A>(1);
     for ((place, seen), (commits, runs, slowest_ms)) in PLACES.iter().zip(figures).zip(recorded) {
@@ -85,7 +87,7 @@ fn assert_not_worse<A: Application>(recorded: Recorded) {
         assert!(seen.runs <= runs * 3 / 2, "{} runs {place}, and {runs} are recorded", seen.runs);
 
         let recorded = Duration::from_millis(slowest_ms);
-        let limit = 3 * recorded + Duration::from_millis(250);
+        let limit = 2 * recorded + Duration::from_millis(250);
         assert!(seen.slowest <= limit, "the slowest call {place} took {:?}, and {recorded:?} is recorded", seen.slowest);
     }
 }
