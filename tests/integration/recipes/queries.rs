@@ -138,7 +138,7 @@ fn a_delete_removes_the_selected_rows_and_their_entries() {
         assert_eq!(keys(users.range(..)).await?, [0, 2, 3, 4, 5, 8]);
         assert_eq!(rows(&client, "users/.index/").await?.len(), 2 * 6);
 
-        // Row 2 has left the selection without its entry, and nobody can tell whether row 3 has.
+        // Row 2 has left the selection without its entry, and the delete cannot tell whether row 3 has.
         client.put(users.stored_key(&2), r#"{"mail":"2@example.com","age":50}"#).await?;
         client.put(users.stored_key(&3), "damaged").await?;
         assert_invalid(by_age.range(..6).delete().await, "the row 3 of the table `users` cannot be decoded");

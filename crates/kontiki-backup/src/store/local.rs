@@ -203,7 +203,7 @@ pub(crate) struct FolderLock(File);
 
 impl FolderLock {
     /// Creates the folder if it is missing, and locks it. Returns `None` if it is locked already. Some network file systems cannot
-    /// lock a folder, and the result then excludes nobody.
+    /// lock a folder, and the result is then no lock at all.
     pub(crate) fn try_new(folder: &Path) -> Result<Option<Self>, Error> {
         let opened = create_dir(folder).and_then(|()| File::open(folder));
         let opened = opened.map_err(|error| io_error(format!("making {}", folder.display()), &error))?;
