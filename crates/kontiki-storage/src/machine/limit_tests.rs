@@ -66,5 +66,8 @@ fn a_range_that_a_write_depends_on_is_never_deleted_in_part() {
     let mut machine = filled();
     let range = vec![unchanged(0, RANGE_KEYS + 1, Version::MAX)];
     assert_eq!(exceeded(&mut machine, range.clone(), vec![delete_range(0, RANGE_KEYS + 1)]), [Some(CONDITION_RANGE_KEYS_MAX); 2]);
+
+    let wider = vec![unchanged(0, 2 * RANGE_KEYS, Version::MAX)];
+    assert_eq!(exceeded(&mut machine, wider, vec![delete_range(1, RANGE_KEYS + 2)]), [Some(CONDITION_RANGE_KEYS_MAX); 2]);
     assert_eq!(exceeded(&mut machine, range, vec![delete_range(0, 1)])[0], None);
 }
