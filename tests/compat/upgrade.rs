@@ -131,6 +131,17 @@ impl<A: Application> Running<A> {
     }
 }
 
+/// Starts three nodes of the released program.
+async fn released_cluster() -> Cluster {
+    let mut cluster = Cluster::prepare(3, load::cuts());
+    for id in 1..=3 {
+        cluster.node(id).run_by(&released());
+    }
+    cluster.start_all();
+    cluster.all_ready().await;
+    cluster
+}
+
 /// Restarts a node with another program, while the other nodes keep running.
 pub(crate) async fn change(cluster: &mut Cluster, client: &Client, id: u64, program: &Path) {
     let node = cluster.node(id);
@@ -205,12 +216,7 @@ async fn rollback_is_refused(cluster: &mut Cluster, (old, old_level): (&Path, Le
 async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises() {
     let old = released();
     let new = program::kontiki();
-    let mut cluster = Cluster::prepare(3, load::cuts());
-    for id in 1..=3 {
-        cluster.node(id).run_by(&old);
-    }
-    cluster.start_all();
-    cluster.all_ready().await;
+    let mut cluster = released_cluster().await;
     let load = Load::start_light(&cluster).await;
     let others = OldClients::start(&cluster, &old);
     let old_level = level_risen(&load.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
@@ -249,12 +255,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
 async fn applications_run_through_an_upgrade_and_a_rollback() {
     let old = released();
     let new = program::kontiki();
-    let mut cluster = Cluster::prepare(3, load::cuts());
-    for id in 1..=3 {
-        cluster.node(id).run_by(&old);
-    }
-    cluster.start_all();
-    cluster.all_ready().await;
+    let mut cluster = released_cluster().await;
     let load = Load::start_light(&cluster).await;
     let old_level = level_risen(&load.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     if old_level < APPLICATIONS_LEVEL {
