@@ -1,10 +1,8 @@
 //! `kontiki.v1.Access`: users, grants, refusals and audit rows.
 
-use std::time::Duration;
-
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki_client::{Client, Endpoint as _, NodeRequest, NodeResponse};
+use kontiki_client::{Endpoint as _, NodeRequest, NodeResponse};
 use kontiki_proto::v1;
 use kontiki_proto::v1::access_server::Access;
 use kontiki_types::logins::LoginChange;
@@ -12,32 +10,13 @@ use kontiki_types::{Reject, encoding, limits};
 use tonic::{Request, Response, Status};
 
 use super::implement::implement;
-use super::{administering, client_failed, counted, failed, origin, space_of, time_for};
-use crate::local::Local;
+use super::{NodeService, administering, client_failed, counted, failed, space_of};
 
 const MIXED_UP: &str = "the response type does not match the request";
 
-/// `kontiki.v1.Access`.
-pub(crate) struct AccessService {
-    local: Local,
-    client: Client,
-}
-
-impl AccessService {
-    /// Serves calls through `local`, and sends calls that need the leader through `client`.
-    pub(crate) fn new(local: Local, client: Client) -> Self {
-        Self { local, client }
-    }
-
-    /// Returns the local endpoint for a request's caller, the request's timeout, and its message.
-    fn open<T>(&self, request: Request<T>) -> (Local, Duration, T) {
-        (self.local.called_from(origin(request.extensions())), time_for(&request), request.into_inner())
-    }
-}
-
 implement!(
     #[async_trait]
-    impl Access for AccessService {
+    impl Access for NodeService {
         type AuditStream = BoxStream<'static, Result<v1::AuditResponse, Status>>;
 
         async fn users(&self, request: Request<v1::UsersRequest>) -> Result<Response<v1::UsersResponse>, Status> {

@@ -16,14 +16,10 @@ use tonic::{Request, Response, Status};
 use tracing::{Instrument as _, Span};
 
 use super::implement::implement;
-use super::{counted, failed, origin, time_for};
-use crate::local::Local;
+use super::{NodeService, counted, failed};
 use crate::state::status;
 
-/// `kontiki.v1.Diagnostics`.
-pub(crate) struct DiagnosticsService(pub(crate) Local);
-
-impl DiagnosticsService {
+impl NodeService {
     /// Serves a call of a replica check. `response` converts the reply, and returns `None` for a reply of another kind.
     async fn check<M, T>(
         &self,
@@ -32,26 +28,25 @@ impl DiagnosticsService {
         call: impl FnOnce(M) -> Result<CheckCall, Reject>,
         response: impl FnOnce(CheckReply) -> Option<T>,
     ) -> Result<Response<T>, Status> {
-        let local = self.0.called_from(origin(request.extensions()));
-        let time = time_for(&request);
+        let (local, time, message) = self.open(request);
         let serve = async {
-            let reply = local.check(call(request.into_inner())?, time).await?;
+            let reply = local.check(call(message)?, time).await?;
             response(reply).ok_or_else(|| CallError::from(Fault::Invariant(format!("{method} has the wrong kind of reply"))))
         };
-        counted(&self.0, method, serve.await.map_err(failed))
+        counted(&self.local, method, serve.await.map_err(failed))
     }
 }
 
 implement!(
     #[async_trait]
-    impl Diagnostics for DiagnosticsService {
+    impl Diagnostics for NodeService {
         async fn slow_calls(&self, _: Request<v1::SlowCallsRequest>) -> Result<Response<v1::SlowCallsResponse>, Status> {
-            let calls = self.0.this().slow_calls.recent().into_iter().map(Into::into).collect();
-            counted(&self.0, "Diagnostics/SlowCalls", Ok(v1::SlowCallsResponse { node_id: self.0.this().node.0, calls }))
+            let calls = self.local.this().slow_calls.recent().into_iter().map(Into::into).collect();
+            counted(&self.local, "Diagnostics/SlowCalls", Ok(v1::SlowCallsResponse { node_id: self.local.this().node.0, calls }))
         }
 
         async fn problems(&self, _: Request<v1::ProblemsRequest>) -> Result<Response<v1::ProblemsResponse>, Status> {
-            counted(&self.0, "Diagnostics/Problems", Ok(status::own_problems(self.0.this()).into()))
+            counted(&self.local, "Diagnostics/Problems", Ok(status::own_problems(self.local.this()).into()))
         }
 
         async fn check_span(&self, request: Request<v1::CheckSpanRequest>) -> Result<Response<v1::CheckSpanResponse>, Status> {

@@ -38,11 +38,7 @@ use tonic_health::server::HealthReporter;
 
 use super::routes::Routes;
 use crate::local::Local;
-use crate::services::{
-    AccessService, ClusterService, DiagnosticsService, Gate, KvService, LeasesService, Metered, NamespacesService,
-    PartitioningService, PeerService, Relay, WatchService, only_this_cluster, only_this_founded_cluster,
-};
-use crate::state::metrics::Metrics;
+use crate::services::{Gate, KvService, Metered, NodeService, PeerService, Relay, only_this_cluster, only_this_founded_cluster};
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
@@ -66,7 +62,7 @@ pub(crate) struct Services {
 
 impl Services {
     /// All services of a node.
-    pub(crate) fn new(this: ThisNode, client: Client, metrics: Metrics, peers: Arc<Peers>) -> Result<Self, Error> {
+    pub(crate) fn new(this: ThisNode, client: Client, peers: Arc<Peers>) -> Result<Self, Error> {
         let (health, health_service) = tonic_health::server::health_reporter();
         let reflection = || {
             tonic_reflection::server::Builder::configure()
@@ -89,25 +85,25 @@ impl Services {
         let pinned =
             PinnedServer::new(KvService::new(local.clone(), client.clone())).max_decoding_message_size(LOG_RECORD_BYTES_MAX);
         let pinned = Relay::new(Metered::new(pinned, this.buffers.as_ref()), this.clone(), peers.clone());
-        let access = AccessServer::new(AccessService::new(local.clone(), client.clone()));
+        let service = NodeService { local, client };
+        let access = AccessServer::new(service.clone());
         let access = Relay::new(Metered::new(access, this.buffers.as_ref()), this.clone(), peers.clone());
-        let partitioning = PartitioningServer::new(PartitioningService::new(local.clone(), client.clone()));
+        let partitioning = PartitioningServer::new(service.clone());
         let partitioning = Relay::new(Metered::new(partitioning, this.buffers.as_ref()), this.clone(), peers.clone());
 
-        let watch =
-            WatchServer::new(WatchService::new(local.clone(), client.clone())).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let watch = WatchServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let watch = Relay::new(Metered::new(watch, this.buffers.as_ref()), this.clone(), peers.clone());
-        let leases = LeasesServer::new(LeasesService::new(local.clone(), client.clone()));
+        let leases = LeasesServer::new(service.clone());
         let leases = Relay::new(Metered::new(leases, this.buffers.as_ref()), this.clone(), peers.clone());
-        let namespaces = NamespacesServer::new(NamespacesService::new(local.clone(), client.clone()));
+        let namespaces = NamespacesServer::new(service.clone());
         let namespaces = Relay::new(Metered::new(namespaces, this.buffers.as_ref()), this.clone(), peers.clone());
-        let cluster = ClusterServer::new(ClusterService::new(local, client, metrics))
+        let cluster = ClusterServer::new(service.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
 
         let kv = Relay::new(Metered::new(kv, this.buffers.as_ref()), this.clone(), peers.clone());
         let cluster = Relay::new(Metered::new(cluster, this.buffers.as_ref()), this.clone(), peers.clone());
-        let diagnostics = DiagnosticsServer::new(DiagnosticsService(Local::new(this.clone())));
+        let diagnostics = DiagnosticsServer::new(service);
         let diagnostics = Relay::new(Metered::new(diagnostics, this.buffers.as_ref()), this.clone(), peers.clone());
         let peer = PeerServer::new(PeerService::new(this.clone(), peers))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)

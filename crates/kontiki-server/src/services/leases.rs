@@ -11,25 +11,10 @@ use kontiki_types::{Error, Version, limits};
 use tonic::{Request, Response, Status};
 
 use super::implement::implement;
-use super::{client_failed, counted, failed, forwarding, origin, space_of, time_for};
+use super::{NodeService, client_failed, counted, failed, forwarding, space_of};
 use crate::local::Local;
 
-/// `kontiki.v1.Leases`.
-pub(crate) struct LeasesService {
-    local: Local,
-    client: Client,
-}
-
-impl LeasesService {
-    /// Serves routed requests through `local`, and requests without a route through `client`.
-    pub(crate) fn new(local: Local, client: Client) -> Self {
-        Self { local, client }
-    }
-
-    fn caller<M>(&self, request: &Request<M>) -> (Local, Duration) {
-        (self.local.called_from(origin(request.extensions())), time_for(request))
-    }
-
+impl NodeService {
     /// Makes a call through the node's own client, with the caller's timeout and permissions.
     async fn forward<T>(
         &self,
@@ -45,10 +30,9 @@ impl LeasesService {
 
 implement!(
     #[async_trait]
-    impl Leases for LeasesService {
+    impl Leases for NodeService {
         async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
-            let (local, time) = self.caller(&request);
-            let mut asked = request.into_inner();
+            let (local, time, mut asked) = self.open(request);
             let ttls = async {
                 limits::at_most("leases of one renewal", asked.leases.len(), limits::LEASE_CALL_MAX).map_err(failed)?;
                 let space = space_of(&local, &mut asked).map_err(failed)?;
@@ -65,8 +49,7 @@ implement!(
         }
 
         async fn list(&self, request: Request<v1::ListLeasesRequest>) -> Result<Response<v1::ListLeasesResponse>, Status> {
-            let (local, time) = self.caller(&request);
-            let mut asked = request.into_inner();
+            let (local, time, mut asked) = self.open(request);
             let listing = asked.which.map_or(Listing::From(LeaseId(0)), Into::into);
             let page = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
                 (Err(error), _) => Err(failed(error)),
@@ -83,8 +66,7 @@ implement!(
         }
 
         async fn ttl(&self, request: Request<v1::TtlRequest>) -> Result<Response<v1::TtlResponse>, Status> {
-            let (local, time) = self.caller(&request);
-            let mut asked = request.into_inner();
+            let (local, time, mut asked) = self.open(request);
             let ttl = match (space_of(&local, &mut asked), asked.route.map(convert::route_from)) {
                 (Err(error), _) => Err(failed(error)),
                 (Ok(space), Some(route)) => local.key_ttl(route, space.key(&asked.key), time).await.map_err(failed),
@@ -94,8 +76,7 @@ implement!(
         }
 
         async fn lifetimes(&self, request: Request<v1::LifetimesRequest>) -> Result<Response<v1::LifetimesResponse>, Status> {
-            let (local, time) = self.caller(&request);
-            let mut asked = request.into_inner();
+            let (local, time, mut asked) = self.open(request);
             let space = space_of(&local, &mut asked);
             let v1::LifetimesRequest { start, end, version, route, .. } = asked;
             let page = match (space, route.map(convert::route_from)) {

@@ -30,25 +30,34 @@ use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::{ATTEMPT_METADATA, CLUSTER_METADATA, error};
 use kontiki_types::access::Proof;
 use kontiki_types::{CallError, ClusterId, Error, Level, Reject, Version};
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 
-pub(crate) use access::AccessService;
-pub(crate) use cluster::ClusterService;
-pub(crate) use diagnostics::DiagnosticsService;
 pub(crate) use gate::Gate;
 pub(crate) use kv::KvService;
-pub(crate) use leases::LeasesService;
 pub(crate) use metered::Metered;
-pub(crate) use namespaces::NamespacesService;
-pub(crate) use partitioning::PartitioningService;
 pub(crate) use peer::PeerService;
 pub(crate) use relay::Relay;
-pub(crate) use watch::WatchService;
 
 use self::held::Holding;
 use crate::local::Local;
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
+
+/// Implements every service but `Kv`, `Pinned` and `Peer`, each in its own file. Cheap to clone.
+#[derive(Clone)]
+struct NodeService {
+    /// Serves the calls that this node can answer.
+    local: Local,
+    /// Sends the calls that need another node.
+    client: Client,
+}
+
+impl NodeService {
+    /// Returns the local endpoint for a request's caller, the request's timeout, and its message.
+    fn open<T>(&self, request: Request<T>) -> (Local, Duration, T) {
+        (self.local.called_from(origin(request.extensions())), time_for(&request), request.into_inner())
+    }
+}
 
 /// Converts the error of an endpoint, or a rejection, into a gRPC status.
 fn failed(error: impl Into<CallError>) -> Status {
@@ -153,7 +162,7 @@ const DEADLINE_MAX: Duration = Duration::from_secs(300);
 const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Returns a call's timeout: that of the `grpc-timeout` header, or the per-attempt timeout if it is shorter.
-fn time_for<T>(request: &tonic::Request<T>) -> Duration {
+fn time_for<T>(request: &Request<T>) -> Duration {
     let header = |name: &str| request.metadata().get(name)?.to_str().ok();
     let attempt = header(ATTEMPT_METADATA).and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
     time_within(header("grpc-timeout").and_then(kontiki_types::grpc_timeout::parse).into_iter().chain(attempt).min())

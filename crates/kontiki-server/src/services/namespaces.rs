@@ -1,38 +1,17 @@
 //! `kontiki.v1.Namespaces`: lists and changes namespaces, and reports their usage to other nodes.
 
-use std::time::Duration;
-
-use kontiki_client::{Client, Endpoint as _};
+use kontiki_client::Endpoint as _;
 use kontiki_proto::convert::namespace::usages_to;
 use kontiki_proto::v1;
 use kontiki_proto::v1::namespaces_server::Namespaces;
 use tonic::{Request, Response, Status};
 
 use super::implement::implement;
-use super::{administering, client_failed, counted, failed, origin, time_for};
-use crate::local::Local;
-
-/// `kontiki.v1.Namespaces`.
-pub(crate) struct NamespacesService {
-    local: Local,
-    client: Client,
-}
-
-impl NamespacesService {
-    /// Serves calls through `local`, and sends calls that need the leader through `client`.
-    pub(crate) fn new(local: Local, client: Client) -> Self {
-        Self { local, client }
-    }
-
-    /// Returns the local endpoint for a request's caller, the request's timeout, and its message.
-    fn open<T>(&self, request: Request<T>) -> (Local, Duration, T) {
-        (self.local.called_from(origin(request.extensions())), time_for(&request), request.into_inner())
-    }
-}
+use super::{NodeService, administering, client_failed, counted, failed};
 
 implement!(
     #[async_trait]
-    impl Namespaces for NamespacesService {
+    impl Namespaces for NodeService {
         async fn list(
             &self,
             request: Request<v1::ListNamespacesRequest>,

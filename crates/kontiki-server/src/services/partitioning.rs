@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki_client::{Client, Endpoint as _};
+use kontiki_client::Endpoint as _;
 use kontiki_proto::v1;
 use kontiki_proto::v1::partitioning_server::Partitioning;
 use kontiki_types::reshape::Bound;
@@ -10,21 +10,10 @@ use kontiki_types::{PartitionId, Reject, encoding};
 use tonic::{Request, Response, Status};
 
 use super::implement::implement;
-use super::{administering, client_failed, counted, failed, origin, space_of, time_for};
+use super::{NodeService, administering, client_failed, counted, failed, space_of};
 use crate::local::Local;
 
-/// `kontiki.v1.Partitioning`.
-pub(crate) struct PartitioningService {
-    local: Local,
-    client: Client,
-}
-
-impl PartitioningService {
-    /// Serves calls through `local`, and sends calls that need another node through `client`.
-    pub(crate) fn new(local: Local, client: Client) -> Self {
-        Self { local, client }
-    }
-
+impl NodeService {
     /// Runs `work` with the request's caller and timeout, and counts the call in the metrics.
     async fn answer<M, T>(
         &self,
@@ -32,9 +21,8 @@ impl PartitioningService {
         request: Request<M>,
         work: impl AsyncFnOnce(Local, M, Duration) -> Result<T, Status>,
     ) -> Result<Response<T>, Status> {
-        let local = self.local.called_from(origin(request.extensions()));
-        let time = time_for(&request);
-        counted(&self.local, method, work(local, request.into_inner(), time).await)
+        let (local, time, message) = self.open(request);
+        counted(&self.local, method, work(local, message, time).await)
     }
 
     async fn reshape(
@@ -60,7 +48,7 @@ impl PartitioningService {
 
 implement!(
     #[async_trait]
-    impl Partitioning for PartitioningService {
+    impl Partitioning for NodeService {
         async fn split(&self, request: Request<v1::ReshapeRequest>) -> Result<Response<v1::ReshapeResponse>, Status> {
             self.answer("Partitioning/Split", request, |local, asked, time| self.reshape(local, Bound::Add, asked, time)).await
         }

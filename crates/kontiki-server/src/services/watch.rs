@@ -5,40 +5,23 @@ mod stream;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki_client::Client;
 use kontiki_proto::v1::watch_server::Watch;
 use kontiki_proto::{convert, error, v1};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::source::Sources;
 use super::implement::implement;
-use super::origin;
-use crate::local::Local;
-
-/// `kontiki.v1.Watch`.
-pub(crate) struct WatchService {
-    local: Local,
-    client: Client,
-}
-
-impl WatchService {
-    /// Serves watches that name a partition (a route) through `local`, and the others through `client`.
-    pub(crate) fn new(local: Local, client: Client) -> Self {
-        Self { local, client }
-    }
-}
+use super::{NodeService, counted, origin};
 
 implement!(
     #[async_trait]
-    impl Watch for WatchService {
+    impl Watch for NodeService {
         type StreamStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
         type PartitionsStream = BoxStream<'static, Result<v1::PartitionsResponse, Status>>;
 
         async fn stream(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<Self::StreamStream>, Status> {
             let sources = Sources::new(self.local.called_from(origin(request.extensions())), self.client.clone());
-            let result = Ok(Response::new(stream::responses(sources, request.into_inner().boxed())));
-            self.local.this().metrics.grpc("Watch/Stream", &result);
-            result
+            counted(&self.local, "Watch/Stream", Ok(stream::responses(sources, request.into_inner().boxed())))
         }
 
         async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<Self::PartitionsStream>, Status> {
@@ -48,9 +31,7 @@ implement!(
             let maps = maps.map_ok(move |map| {
                 convert::partitions_response(&this.authorizer.map_for(&origin, map.into()), &this.replicas.leaders())
             });
-            let result = Ok(Response::new(maps.map_err(|error| error::to_status(&error)).boxed()));
-            self.local.this().metrics.grpc("Watch/Partitions", &result);
-            result
+            counted(&self.local, "Watch/Partitions", Ok(maps.map_err(|error| error::to_status(&error)).boxed()))
         }
     }
 );
