@@ -95,7 +95,7 @@ impl<'a> Repartitioner<'a> {
 
         let reason = reason.name();
         let Reply::Split(halves) = self.step(parent, step(split)).await? else { return Err(mixed_up()) };
-        self.this.metrics.partitions().split(reason);
+        self.this.metrics.partitions.split(reason);
         tracing::info!(parent = %halves[0].id, child = %child, keys = %halves[1].range, reason, "a partition was split");
 
         let mut halves = Vec::from(*halves);
@@ -152,7 +152,7 @@ impl<'a> Repartitioner<'a> {
             Err(error) => self.give_up(right, seal).await?.ok_or(error)?,
         };
 
-        self.this.metrics.partitions().merge("merged");
+        self.this.metrics.partitions.merge("merged");
         tracing::info!(left = %left.id, right = %right.id, keys = %joint.range, "two partitions were merged");
         self.record(std::slice::from_ref(&joint)).await?;
         Ok(joint)
@@ -240,7 +240,7 @@ impl<'a> Repartitioner<'a> {
         // So if the right one is still in the map, it was not absorbed.
         if newest().await?.map.get(right.id).is_some() {
             self.step(right, ReshapeStep::Propose(Reshape::Unseal { seal })).await?;
-            self.this.metrics.partitions().merge("given_up");
+            self.this.metrics.partitions.merge("given_up");
             tracing::info!(left = %seal.into.partition, right = %right.id, "a merge was aborted");
         }
         Ok(None)

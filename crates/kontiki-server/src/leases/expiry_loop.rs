@@ -63,7 +63,7 @@ pub(crate) async fn run(this: ThisNode) {
                         }
                     }
                 }
-                this.metrics.leases().leases.set(counts.values().sum::<usize>() as i64);
+                this.metrics.leases.leases.set(counts.values().sum::<usize>() as i64);
             }
             Some(done) = running.next() => drop(busy.remove(&done)),
         }
@@ -92,7 +92,7 @@ fn due_jobs(
 ) -> BTreeMap<Job, Vec<LeaseRef>> {
     let now_ms = group.turn_led_time().filter(|_| group.reader().seal().is_none());
     let mut due = BTreeMap::<_, Vec<_>>::new();
-    this.metrics.leases().stood.inc_by(group.take_time_stood().as_secs_f64());
+    this.metrics.leases.stood.inc_by(group.take_time_stood().as_secs_f64());
 
     let expiry = group.reader().ends();
     let mut table = expiry.lock();

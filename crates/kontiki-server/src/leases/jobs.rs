@@ -152,7 +152,7 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
         let asked_for_keys = !keys.is_empty();
         let (leases, keys) = deleter.delete(group, &EndStep::Expire { leases, keys }).await?;
         let late = earliest.filter(|_| leases > 0).map(|(deadline, _)| Duration::from_millis(now_ms - deadline));
-        this.metrics.leases().expired(leases, keys, late);
+        this.metrics.leases.expired(leases, keys, late);
 
         // If the log entry was not full, whatever is left was renewed or is locked by a transaction. Leave it to the next tick,
         // unless the claim on locked keys must be kept.
@@ -214,7 +214,7 @@ pub(super) async fn check_remote(this: &ThisNode, group: &Group, remotes: &[Leas
         let (leases, _) = fitting(&group.reader().ends().lock(), gone.iter().copied());
         gone.drain(..leases.len());
         let deleted = delete_remote(group, EndStep::Gone { leases, asked_at }).await?;
-        this.metrics.leases().followed(deleted);
+        this.metrics.leases.followed(deleted);
     }
     if this.level.allows(Level::CATCH_UP) {
         let longest = remotes.iter().map(|remote| remote.at.len()).max().unwrap_or(0);
@@ -257,7 +257,7 @@ async fn delete_superseded(this: &ThisNode, group: &Group, remotes: &[LeaseRef],
         let count = fitting(&group.reader().ends().lock(), superseded.iter().map(|(lease, _)| *lease)).0.len();
         let leases = superseded.drain(..count).collect();
         let deleted = delete_remote(group, EndStep::Superseded { leases }).await?;
-        this.metrics.leases().followed(deleted);
+        this.metrics.leases.followed(deleted);
     }
     Ok(())
 }

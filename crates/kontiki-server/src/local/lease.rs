@@ -52,7 +52,7 @@ impl Local {
 
         let ids = leases.iter().zip(&own).filter(|(_, is_own)| **is_own).map(|(lease, _)| lease.id).collect();
         let mut ttls = self.with_successors(&group, route, group.renew(route.epoch, ids).await)?.into_iter();
-        self.this.metrics.leases().renewals.inc_by(ttls.len() as u64);
+        self.this.metrics.leases.renewals.inc_by(ttls.len() as u64);
         Ok(own.into_iter().map(|is_own| if is_own { ttls.next().unwrap_or(0) } else { 0 }).collect())
     }
 

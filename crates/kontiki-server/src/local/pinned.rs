@@ -65,7 +65,7 @@ impl Local {
             Call::Change(step) => self.change_pinned(&group, namespace, step, wait).await,
             Call::Renew(lease) => {
                 let ttls = group.renew(route.epoch, vec![LeaseId(lease.cast_unsigned())]).await?;
-                self.this.metrics.leases().renewals.inc();
+                self.this.metrics.leases.renewals.inc();
                 let lease =
                     ttls.first().filter(|ttl_ms| **ttl_ms > 0).map(|&ttl_ms| Lease { ttl_ms, left_ms: ttl_ms, keys: Vec::new() });
                 let answer = group.query_pinned(Query::Members, (Freshness::AtLeast(0), true), wait).await?;

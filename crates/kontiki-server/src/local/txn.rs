@@ -102,7 +102,7 @@ impl Local {
         if let Err(CallError::Reject(failed @ Reject::ConditionFailed { .. })) = &committed
             && counter::refused(failed).is_none()
         {
-            self.this.metrics.txn().conflicts.inc();
+            self.this.metrics.txn.conflicts.inc();
         }
         committed
     }
@@ -208,7 +208,7 @@ impl Local {
             return Err(self.stale(&group, route));
         }
         let unchanged = self.of_whole(&group, route, group.validate(reads, wait).await)?;
-        self.this.metrics.txn().conflicts.inc_by(unchanged.is_none().into());
+        self.this.metrics.txn.conflicts.inc_by(unchanged.is_none().into());
         Ok(unchanged)
     }
 

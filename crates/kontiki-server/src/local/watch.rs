@@ -58,7 +58,7 @@ impl Local {
             Ok(delivery) => {
                 // Authorize after reading, so that nothing written after the caller's permission was revoked is delivered.
                 let authorized = local.authorize_read("watch", route, &read);
-                authorized.inspect_err(|error| local.this.metrics.watch().ended(error)).map(|()| delivery)
+                authorized.inspect_err(|error| local.this.metrics.watch.ended(error)).map(|()| delivery)
             }
         });
         Ok(authorized.boxed())

@@ -106,7 +106,7 @@ impl Host for EtcdHost {
     fn metrics(&self, namespace: &str) -> String {
         let quota = self.0.access.policy().namespaces().named(namespace).map(|found| found.quotas.total_bytes);
         let fsyncs = self.0.replicas.groups().map(|groups| groups.fsync_histogram());
-        self.0.metrics.etcd().text(fsyncs, quota.filter(|bytes| *bytes != Quotas::UNLIMITED))
+        self.0.metrics.etcd.text(fsyncs, quota.filter(|bytes| *bytes != Quotas::UNLIMITED))
     }
 
     fn snapshot(&self, client: Client, namespace: &str) -> Option<BoxStream<'static, Result<Bytes, Error>>> {

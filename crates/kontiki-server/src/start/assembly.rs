@@ -129,7 +129,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     let led_within = LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms);
     let replicas = Arc::new(Replicas::new(ground.groups.clone(), led_within));
     let system = Arc::new(SystemPartition::new(replicas.clone(), member.access.clone(), disk.clone(), links.changes.clone()));
-    let metrics = Metrics::new(member.access.tenants.clone());
+    let metrics = Arc::new(Metrics::new(member.access.tenants.clone()));
     let authorizer =
         Authorizer::new(member.identity.node, member.access.clone(), system.clone(), links.map.clone(), metrics.clone(), env);
     let start = Start {

@@ -250,14 +250,14 @@ impl Node {
     /// for `kontiki-backup`, on which this crate cannot depend.
     #[doc(hidden)]
     pub fn backup_gauges(&self) -> Arc<dyn Fn(Duration, Option<SystemTime>) + Send + Sync> {
-        let gauges = self.parts.this.metrics.backups().clone();
+        let gauges = self.parts.this.metrics.backups.clone();
         Arc::new(move |interval: Duration, newest: Option<SystemTime>| gauges.set(interval, newest))
     }
 
     /// Like [`Node::backup_gauges`], but sets the schedule's problems, and the time of its newest proven backup.
     #[doc(hidden)]
     pub fn backup_findings(&self) -> Arc<dyn Fn(Vec<Problem>, Option<SystemTime>) + Send + Sync> {
-        let backups = self.parts.this.metrics.backups().clone();
+        let backups = self.parts.this.metrics.backups.clone();
         Arc::new(move |problems: Vec<Problem>, proven: Option<SystemTime>| backups.set_findings(problems, proven))
     }
 

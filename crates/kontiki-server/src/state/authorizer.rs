@@ -33,7 +33,7 @@ pub(crate) struct Authorizer {
     access: Arc<Access>,
     system: Arc<SystemPartition>,
     map: Arc<MapCopy>,
-    metrics: Metrics,
+    metrics: Arc<Metrics>,
     wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
 }
 
@@ -75,7 +75,7 @@ impl Authorizer {
         access: Arc<Access>,
         system: Arc<SystemPartition>,
         map: Arc<MapCopy>,
-        metrics: Metrics,
+        metrics: Arc<Metrics>,
         env: &Env,
     ) -> Self {
         Self { node, access, system, map, metrics, wall_ms: env.wall_ms.clone() }
@@ -193,7 +193,7 @@ impl Authorizer {
         if is_enforced {
             // The user name of a failed login is unverified, and the metrics may be public.
             let label = if method.ends_with("/Authenticate") { ANONYMOUS } else { user };
-            self.metrics.refusal(label, method, denied.reason);
+            self.metrics.access.refusal(label, method, denied.reason);
             let is_unknown = denied.reason == Denial::Unauthenticated || method.starts_with("Peer");
             if let Some(link) = origin.link.as_ref().filter(|_| is_unknown && (origin.on_behalf.is_none() || *by_forwarder))
                 && (link.proof.flaw.is_some() || link.proof.until_ms.is_some())

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kontiki_client::NodeStatus;
 use kontiki_raft::Groups;
-use kontiki_types::{CallError, Denial, Error};
+use kontiki_types::{CallError, Error};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
@@ -73,12 +73,21 @@ struct PartitionLabels {
 type PartitionGauge = Family<PartitionLabels, Gauge<u64, AtomicU64>>;
 type NodeGauge = Gauge<u64, AtomicU64>;
 
-/// The counters of one node. Cheap to clone.
-#[derive(Clone)]
+/// The counters of one node. Each feature updates its own group.
+#[derive(Default)]
 pub(crate) struct Metrics {
-    inner: Arc<Inner>,
+    pub access: AccessMetrics,
+    pub txn: TxnMetrics,
+    pub partitions: PartitionMetrics,
+    pub watch: WatchMetrics,
+    pub leases: LeaseMetrics,
+    pub backups: BackupMetrics,
+    pub etcd: EtcdMetrics,
+    inner: Inner,
 }
 
+/// The registry, and the series that only the methods of [`Metrics`] update.
+#[derive(Default)]
 struct Inner {
     registry: Registry,
     operations: Family<OperationLabels, CallCounter>,
@@ -95,13 +104,6 @@ struct Inner {
     node: NodeGauges,
     partition: PartitionGauges,
     raft: RaftMetrics,
-    access: AccessMetrics,
-    txn: TxnMetrics,
-    partitions: PartitionMetrics,
-    watch: WatchMetrics,
-    leases: LeaseMetrics,
-    backups: BackupMetrics,
-    etcd: EtcdMetrics,
 }
 
 #[derive(Default)]
@@ -128,72 +130,39 @@ struct PartitionGauges {
 impl Metrics {
     /// Creates and registers all metrics.
     pub(crate) fn new(tenants: Arc<Tenants>) -> Self {
+        let mut metrics = Self::default();
         let mut registry = Registry::with_prefix(PREFIX);
-        let operations = Family::default();
-        let grpc = Family::default();
-
-        let durations = Family::default();
-        registry.register("operations", "Operations on the replicas of this node, by outcome", Family::clone(&operations));
-
-        let help = "Time from a request's admission to its answer";
-        registry.register_with_unit("operation_duration", help, Unit::Seconds, Family::clone(&durations));
-        registry.register("grpc_requests", "gRPC calls answered, by status code", Family::clone(&grpc));
-
-        let follower_reads = Counter::default();
-        let follower_redirects = Counter::default();
-        registry.register("follower_reads", "Linearizable reads served by followers", Counter::clone(&follower_reads));
-        let help = "Linearizable reads that followers left to the leader";
-        registry.register("follower_read_redirects", help, Counter::clone(&follower_redirects));
-
-        let append_messages = Counter::default();
-        let help = "Messages received from leaders, each with the appends of one or more partitions";
-        registry.register("raft_append_messages", help, Counter::clone(&append_messages));
-
-        let node = NodeGauges::default();
-        let partition = PartitionGauges::default();
-        let raft = RaftMetrics::default();
-        node.register(&mut registry);
-        partition.register(&mut registry);
-        raft.register(&mut registry);
-
-        let access = AccessMetrics::default();
-        access.register(&mut registry);
-        let txn = TxnMetrics::default();
-        txn.register(&mut registry);
-        let partitions = PartitionMetrics::default();
-        partitions.register(&mut registry);
-
-        let watch = WatchMetrics::default();
-        let leases = LeaseMetrics::default();
-        watch.register(&mut registry);
-        leases.register(&mut registry);
-
-        let backups = BackupMetrics::default();
-        backups.register(&mut registry);
+        metrics.inner.register(&mut registry);
+        metrics.access.register(&mut registry);
+        metrics.txn.register(&mut registry);
+        metrics.partitions.register(&mut registry);
+        metrics.watch.register(&mut registry);
+        metrics.leases.register(&mut registry);
+        metrics.backups.register(&mut registry);
         registry.register_collector(Box::new(NamespaceMetrics(tenants)));
 
-        let inner = Inner {
-            registry,
-            operations,
-            durations,
-            frequent: Default::default(),
-            grpc,
-            frequent_grpc: Default::default(),
-            follower_reads,
-            follower_redirects,
-            append_messages,
-            node,
-            partition,
-            raft,
-            access,
-            txn,
-            partitions,
-            watch,
-            leases,
-            backups,
-            etcd: EtcdMetrics::default(),
-        };
-        Self { inner: Arc::new(inner) }
+        metrics.inner.registry = registry;
+        metrics
+    }
+}
+
+impl Inner {
+    fn register(&self, registry: &mut Registry) {
+        registry.register("operations", "Operations on the replicas of this node, by outcome", self.operations.clone());
+        let help = "Time from a request's admission to its answer";
+        registry.register_with_unit("operation_duration", help, Unit::Seconds, self.durations.clone());
+        registry.register("grpc_requests", "gRPC calls answered, by status code", self.grpc.clone());
+
+        registry.register("follower_reads", "Linearizable reads served by followers", self.follower_reads.clone());
+        let help = "Linearizable reads that followers left to the leader";
+        registry.register("follower_read_redirects", help, self.follower_redirects.clone());
+
+        let help = "Messages received from leaders, each with the appends of one or more partitions";
+        registry.register("raft_append_messages", help, self.append_messages.clone());
+
+        self.node.register(registry);
+        self.partition.register(registry);
+        self.raft.register(registry);
     }
 }
 
@@ -248,26 +217,6 @@ impl PartitionGauges {
 }
 
 impl Metrics {
-    /// The metrics of watches.
-    pub(crate) fn watch(&self) -> &WatchMetrics {
-        &self.inner.watch
-    }
-
-    /// The metrics of leases.
-    pub(crate) fn leases(&self) -> &LeaseMetrics {
-        &self.inner.leases
-    }
-
-    /// The metrics of scheduled backups.
-    pub(crate) fn backups(&self) -> &BackupMetrics {
-        &self.inner.backups
-    }
-
-    /// The metrics that have etcd's names.
-    pub(crate) fn etcd(&self) -> &EtcdMetrics {
-        &self.inner.etcd
-    }
-
     /// Counts one operation on this node's replicas.
     pub(crate) fn operation<T>(&self, operation: &'static str, took: Duration, result: &Result<T, CallError>) {
         let outcome = match result {
@@ -301,21 +250,6 @@ impl Metrics {
         counter.inc();
     }
 
-    /// The metrics of transactions.
-    pub(crate) fn txn(&self) -> &TxnMetrics {
-        &self.inner.txn
-    }
-
-    /// The metrics of splits and merges.
-    pub(crate) fn partitions(&self) -> &PartitionMetrics {
-        &self.inner.partitions
-    }
-
-    /// Counts one refused call.
-    pub(crate) fn refusal(&self, user: &str, method: &'static str, reason: Denial) {
-        self.inner.access.refusal(user, method, reason);
-    }
-
     /// Counts one gRPC call.
     pub(crate) fn grpc<T>(&self, method: &'static str, result: &Result<T, tonic::Status>) {
         let code = result.as_ref().err().map_or(tonic::Code::Ok, tonic::Status::code);
@@ -329,7 +263,7 @@ impl Metrics {
     /// Renders all metrics for Prometheus.
     pub(crate) fn text(&self, health: HealthMetrics, groups: Option<&Groups>, now_ms: u64, form: Form) -> String {
         let status = &health.status;
-        self.inner.access.set(&status.access, health.certificate_due_ms, status.uptime_ms, now_ms);
+        self.access.set(&status.access, health.certificate_due_ms, status.uptime_ms, now_ms);
         self.inner.node.set(status);
         self.inner.partition.set(status);
         if let Some(groups) = groups {

@@ -63,7 +63,7 @@ pub(crate) struct Parts {
     pub repartitioning: Repartitioning,
 
     // Observation.
-    pub metrics: Metrics,
+    pub metrics: Arc<Metrics>,
     pub slow_calls: SlowCalls,
     pub loops: Loops,
 

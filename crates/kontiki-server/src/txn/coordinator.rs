@@ -240,7 +240,7 @@ impl Coordinator {
                     Err(CallError::ambiguous("the anchor has answered the commit as a call of a pinned namespace"))
                 }
                 Outcome::Aborted(attempt) => {
-                    this.metrics.txn().aborts.inc();
+                    this.metrics.txn.aborts.inc();
                     // The network may have become slow during the attempt.
                     self.enter_queue();
                     if self.queued.is_some() {
@@ -272,7 +272,7 @@ impl Coordinator {
             };
 
             // The decision is durable, so the caller need not wait until the participants have released their locks.
-            this.metrics.txn().commits.inc_by(answer.is_ok().into());
+            this.metrics.txn.commits.inc_by(answer.is_ok().into());
             self.phase.send_replace(Phase::Answered(answer));
             drop((claim, contention));
             self.resolve(decision, &ranges).await;

@@ -125,7 +125,7 @@ impl Dispatcher {
         }
         self.feed.reader.keep_tail(self.this.feeds.event_buffer_bytes / all.len().max(1));
         if all.keys().next() == Some(&self.group.partition()) {
-            self.this.metrics.watch().look(all.values().map(|feed| &feed.reader));
+            self.this.metrics.watch.look(all.values().map(|feed| &feed.reader));
         }
         drop(all);
         self.move_clock();
@@ -175,7 +175,7 @@ impl Drop for Dispatcher {
         if all.get(&partition).is_none_or(|feed| Arc::ptr_eq(feed, &self.feed)) {
             all.remove(&partition);
             self.feed.reader.keep_tail(0);
-            self.this.metrics.watch().look(all.values().map(|feed| &feed.reader));
+            self.this.metrics.watch.look(all.values().map(|feed| &feed.reader));
         }
     }
 }

@@ -54,7 +54,7 @@ pub(crate) fn watch(
 
     let permit = this.feeds.admit(1 + bytes / SLOT_BYTES)?;
     let (feed, subscription) = dispatcher::subscribe(this, group, route.epoch.bounds, &asked);
-    this.metrics.watch().watches.inc();
+    this.metrics.watch.watches.inc();
 
     let watcher = Watcher {
         this: this.clone(),
@@ -69,7 +69,7 @@ pub(crate) fn watch(
     };
 
     let deliveries = stream::try_unfold(watcher, |mut watcher| async {
-        let next = watcher.next().await.inspect_err(|error| watcher.this.metrics.watch().ended(error));
+        let next = watcher.next().await.inspect_err(|error| watcher.this.metrics.watch.ended(error));
         next.map(|delivery| Some((delivery, watcher)))
     });
     Ok(deliveries.boxed())
@@ -92,7 +92,7 @@ struct Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         self.feed.unsubscribe(&self.subscription);
-        self.this.metrics.watch().watches.dec();
+        self.this.metrics.watch.watches.dec();
     }
 }
 
@@ -166,7 +166,7 @@ impl Watcher {
         let reached = self.at.with(&self.subscription.range, &missing.range, &page.reached);
         let from = std::mem::replace(&mut self.at, reached);
         let Some(last) = page.events.last() else { return Ok(NO_EVENTS.clone()) };
-        self.this.metrics.watch().lag(Duration::from_millis(self.this.wall_ms().saturating_sub(last.version.ms())));
+        self.this.metrics.watch.lag(Duration::from_millis(self.this.wall_ms().saturating_sub(last.version.ms())));
 
         let events = Arc::new(page.events);
         self.subscription.share(from, &events, self.at.clone());
@@ -192,7 +192,7 @@ impl Watcher {
         let reader = self.feed.reader.clone();
         let reading = self.this.feeds.runtime.spawn(async move {
             let _permit = this.feeds.pages.acquire().await;
-            this.metrics.watch().pages.inc();
+            this.metrics.watch.pages.inc();
             this.replicas.read_blocking(move || reader.events_with(&missing, backlog.as_ref())).await
         });
         match reading.await {
@@ -211,7 +211,7 @@ impl Watcher {
             self.complete_at = Some(at);
         }
         self.ticks = Some(progress.ticks);
-        self.this.metrics.watch().events.inc_by(events.len() as u64);
+        self.this.metrics.watch.events.inc_by(events.len() as u64);
         Delivery { events, reached: self.at.clone(), complete_at: self.complete_at, made_at: Instant::now() }
     }
 }

@@ -91,19 +91,19 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
             };
 
             let figures = load.figures(group);
-            this.metrics.partitions().figures(group.partition(), figures.as_ref());
+            this.metrics.partitions.figures(group.partition(), figures.as_ref());
             *load.meter.figures.lock() = figures;
             loads.insert(group.partition(), load);
         }
 
-        before.keys().for_each(|gone| this.metrics.partitions().figures(*gone, None));
+        before.keys().for_each(|gone| this.metrics.partitions.figures(*gone, None));
         if has_new_meters || !before.is_empty() {
             this.meters.set(loads.iter().map(|(partition, load)| (*partition, load.meter.clone())).collect());
         }
 
         if let Some(groups) = this.replicas.groups() {
-            this.metrics.partitions().child_starts(&groups.take_birth_times(), groups.births_waiting());
-            this.metrics.partitions().write_window(groups.widest_window());
+            this.metrics.partitions.child_starts(&groups.take_birth_times(), groups.births_waiting());
+            this.metrics.partitions.write_window(groups.widest_window());
         }
     }
 }

@@ -17,7 +17,7 @@ struct RefusalLabels {
 }
 
 #[derive(Default)]
-pub(super) struct AccessMetrics {
+pub(crate) struct AccessMetrics {
     refusals: Family<RefusalLabels, Counter>,
     closed: Gauge,
     rules_age: Gauge,
@@ -39,7 +39,8 @@ impl AccessMetrics {
         registry.register_with_unit("certificate_due", help, Unit::Seconds, self.due.clone());
     }
 
-    pub(super) fn refusal(&self, user: &str, method: &'static str, reason: Denial) {
+    /// Counts one refused call.
+    pub(crate) fn refusal(&self, user: &str, method: &'static str, reason: Denial) {
         self.refusals.get_or_create(&RefusalLabels { user: user.to_owned(), method, reason: reason.name() }).inc();
     }
 

@@ -21,7 +21,7 @@ pub(crate) fn own_problems(this: &ThisNode) -> NodeProblems {
     problems.extend(few_node_ids(this.map.current().nodes.len()));
     problems.extend(this.problems.of_ports());
 
-    let backups = this.metrics.backups();
+    let backups = &this.metrics.backups;
     let mut own = backups.with_findings(NodeProblems::new(this.node, problems, this.wall_ms(), backups.get_ms()));
     own.links = this.peers.report();
     own.certificate_due_ms = this.access.certificate_due_ms();
