@@ -87,11 +87,13 @@ pub(crate) struct Peers {
     /// The node's own runtime. A caller may be on another runtime, and connections must outlive the caller's runtime.
     runtime: Handle,
     unreachable: Unreachable,
-    paused_relays: Arc<PausedStreams>,
+    /// The forwarded calls whose callers have stopped reading.
+    pub paused_relays: Arc<PausedStreams>,
     /// Receives the peer's id whenever a connection closes.
     ended: Sender<NodeId>,
     disrupted: Disrupted,
-    traffic: Arc<Traffic>,
+    /// The bytes of Raft traffic, on connections in both directions.
+    pub traffic: Arc<Traffic>,
     distance: Distance,
 }
 
@@ -133,37 +135,20 @@ impl Unreachable {
 impl Peers {
     /// Creates the transport, with no channels open. Must be called on the node's runtime.
     pub(crate) fn new(map: Arc<MapCopy>, dial: Arc<dyn Dial>, ended: Sender<NodeId>) -> Self {
-        let channels = Mutex::default();
-        let lines = Mutex::default();
-        let runtime = Handle::current();
-        let unreachable = Unreachable::default();
-        let paused_relays = Arc::new(PausedStreams::new(PAUSED_RELAYS_MAX));
-        let snapshots_from = Mutex::default();
-        let traffic = Arc::default();
         Self {
             map,
             dial,
-            channels,
-            snapshots_from,
-            lines,
-            runtime,
-            unreachable,
-            paused_relays,
+            channels: Mutex::default(),
+            snapshots_from: Mutex::default(),
+            lines: Mutex::default(),
+            runtime: Handle::current(),
+            unreachable: Unreachable::default(),
+            paused_relays: Arc::new(PausedStreams::new(PAUSED_RELAYS_MAX)),
             ended,
             disrupted: Disrupted::default(),
-            traffic,
+            traffic: Arc::default(),
             distance: Distance::default(),
         }
-    }
-
-    /// The bytes of Raft traffic, on connections in both directions.
-    pub(crate) fn traffic(&self) -> Arc<Traffic> {
-        self.traffic.clone()
-    }
-
-    /// The forwarded calls whose callers have stopped reading.
-    pub(crate) fn paused_relays(&self) -> Arc<PausedStreams> {
-        self.paused_relays.clone()
     }
 
     fn addr(&self, to: NodeId) -> Result<String, TransportError> {
@@ -206,7 +191,7 @@ impl Peers {
         let activity = Arc::<Activity>::default();
         activity.enable_reports();
         // Forwarded calls do not count as Raft traffic.
-        let traffic = if lane == Lane::Calls { Arc::default() } else { self.traffic() };
+        let traffic = if lane == Lane::Calls { Arc::default() } else { self.traffic.clone() };
         let reports = (to, self.ended.clone(), self.disrupted.clone());
         let channel = channel(&addr, lane, self.dial.clone(), (activity.clone(), traffic), reports)
             .map_err(|error| unreachable(format!("address {addr}: {error}")))?;

@@ -26,8 +26,8 @@ use crate::base::options::NodeOptions;
 use crate::state::buffers::{Account, Hold, Pool};
 use crate::state::metrics::Form;
 use crate::state::origin::{ETCD_ANONYMOUS, Link, Origin};
-use crate::state::status;
 use crate::state::this_node::ThisNode;
+use crate::state::{metrics, status};
 
 /// The memory that a list request reserves before it reads. Its actual size is not known until then.
 const LIST_BYTES: usize = 4 * 1024 * 1024;
@@ -106,7 +106,7 @@ impl Host for EtcdHost {
     fn metrics(&self, namespace: &str) -> String {
         let quota = self.0.access.policy().namespaces().named(namespace).map(|found| found.quotas.total_bytes);
         let fsyncs = self.0.replicas.groups().map(|groups| groups.fsync_histogram());
-        self.0.metrics.etcd.text(fsyncs, quota.filter(|bytes| *bytes != Quotas::UNLIMITED))
+        metrics::etcd::text(&self.0.peers, fsyncs, quota.filter(|bytes| *bytes != Quotas::UNLIMITED))
     }
 
     fn snapshot(&self, client: Client, namespace: &str) -> Option<BoxStream<'static, Result<Bytes, Error>>> {

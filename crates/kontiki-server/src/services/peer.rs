@@ -40,7 +40,7 @@ impl PeerService {
     fn sender<T>(&self, request: &Request<T>) -> Sender {
         let origin = origin(request.extensions());
         if let Some(link) = &origin.link {
-            link.traffic.get_or_init(|| self.peers.traffic());
+            link.traffic.get_or_init(|| self.peers.traffic.clone());
         }
         Sender { this: self.this.clone(), origin }
     }

@@ -80,7 +80,7 @@ async fn pass_on(this: ThisNode, peers: Arc<Peers>, to: NodeId, mut request: Req
         CallError::Denied(denied) => CallError::unavailable(told(denied.message)),
         error => error,
     })?;
-    Ok(answer.map(|body| if body.is_end_stream() { body } else { relayed(body, peers.paused_relays()) }))
+    Ok(answer.map(|body| if body.is_end_stream() { body } else { relayed(body, peers.paused_relays.clone()) }))
 }
 
 /// Reads a response body in its own task. The response is aborted if too many callers have stopped reading.

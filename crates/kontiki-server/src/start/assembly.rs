@@ -34,7 +34,9 @@ use crate::state::feeds::Feeds;
 use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
 use crate::state::this_node::{Parts, ThisNode};
-use crate::state::{Authorizer, Disk, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing, Start, SystemPartition};
+use crate::state::{
+    Authorizer, Disk, KnownPeers, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing, Start, SystemPartition,
+};
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
 use crate::transport::incoming::{GRPC_SHARE, Incoming};
@@ -156,7 +158,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         own,
         network,
         standing: Arc::new(standing),
-        peers: Arc::default(),
+        peers: Arc::new(KnownPeers::new(links.peers.traffic.clone())),
         map: links.map.clone(),
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),

@@ -18,7 +18,6 @@ use prometheus_client::registry::{Registry, Unit};
 use self::access::AccessMetrics;
 use self::backups::BackupMetrics;
 use self::checks::CheckMetrics;
-use self::etcd::EtcdMetrics;
 pub(crate) use self::health::HealthMetrics;
 use self::leases::LeaseMetrics;
 use self::namespaces::NamespaceMetrics;
@@ -33,7 +32,7 @@ use crate::state::tenants::Tenants;
 mod access;
 mod backups;
 mod checks;
-mod etcd;
+pub(crate) mod etcd;
 mod health;
 mod leases;
 mod namespaces;
@@ -82,7 +81,6 @@ pub(crate) struct Metrics {
     pub watch: WatchMetrics,
     pub leases: LeaseMetrics,
     pub backups: BackupMetrics,
-    pub etcd: EtcdMetrics,
     inner: Inner,
 }
 

@@ -4,6 +4,7 @@
 //! A record begins with the first ping and ends with the membership. Whether a silent peer is dead is decided elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -11,9 +12,11 @@ use kontiki_raft::TransportError;
 use kontiki_types::NodeId;
 use kontiki_types::problem::PeerLink;
 use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::time::Instant;
 
 use crate::state::connectivity::Connectivity;
+use crate::state::origin::Traffic;
 
 /// The timeout of a ping.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,12 +57,27 @@ impl Condition {
     }
 }
 
+/// All pings of one peer, for the metrics.
+#[derive(Clone, Debug)]
+pub(super) struct Pings {
+    pub failures: u64,
+    pub round_trips: Histogram,
+}
+
+impl Default for Pings {
+    fn default() -> Self {
+        // As in etcd, the buckets span 0.1 ms to 3 s.
+        Self { failures: 0, round_trips: Histogram::new(exponential_buckets(0.0001, 2.0, 16)) }
+    }
+}
+
 /// The records of the other members.
 #[derive(Default)]
 pub(crate) struct KnownPeers {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     /// The number of this node's rounds of pings since it was last pinged.
     unpinged_rounds: AtomicU32,
+    pub(super) traffic: Arc<Traffic>,
 }
 
 #[derive(Default)]
@@ -91,6 +109,7 @@ struct Peer {
     condition: Option<Condition>,
     /// Why it does not accept this node's certificate as a node certificate.
     distrust: Option<String>,
+    pings: Pings,
 }
 
 impl Peer {
@@ -136,6 +155,10 @@ impl Peer {
 }
 
 impl KnownPeers {
+    pub(crate) fn new(traffic: Arc<Traffic>) -> Self {
+        Self { traffic, ..Self::default() }
+    }
+
     /// Records a ping that has just ended. It is late if it took longer than `limit`.
     pub(crate) fn note(&self, peer: NodeId, sent: Instant, answered: Result<(), TransportError>, limit: Duration) {
         let mut peers = self.peers.lock();
@@ -151,8 +174,10 @@ impl KnownPeers {
             record.answered = Some(sent);
             record.failures = 0;
             record.heard = None;
+            record.pings.round_trips.observe(sent.elapsed().as_secs_f64());
         } else {
             record.failures = record.failures.saturating_add(1);
+            record.pings.failures += 1;
         }
 
         // A peer that has crashed refuses probes too. The connection is lost, so the next answer proves that it accepts new ones.
@@ -261,6 +286,10 @@ impl KnownPeers {
 
     pub(crate) fn report(&self) -> BTreeMap<NodeId, PeerLink> {
         self.peers.lock().iter().map(|(peer, record)| (*peer, record.report())).collect()
+    }
+
+    pub(super) fn pings(&self) -> BTreeMap<NodeId, Pings> {
+        self.peers.lock().iter().map(|(peer, record)| (*peer, record.pings.clone())).collect()
     }
 
     /// Returns, for each member that has been pinged, whether it answered the last ping in time.

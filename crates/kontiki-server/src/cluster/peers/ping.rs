@@ -38,7 +38,6 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
         let others = map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node);
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
         this.peers.keep_only(&others);
-        this.metrics.etcd.follow(&others, transport.traffic());
 
         let asked = join_all(others.iter().map(|node| async {
             let since = Instant::now();
@@ -46,7 +45,6 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
             let answered =
                 transport.ping(this.own.identity(), *node, REQUEST_TIMEOUT.max(slow_after), || this.access.end_plaintext()).await;
             let answer = answered.as_ref().ok().cloned();
-            this.metrics.etcd.ping(*node, answered.is_ok().then(|| since.elapsed()));
             this.peers.note(*node, since, answered.map(drop), slow_after);
 
             let Some(answer) = answer else { return ((*node, 0), None) };

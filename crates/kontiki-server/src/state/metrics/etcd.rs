@@ -6,74 +6,35 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use kontiki_types::NodeId;
-use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use super::Form;
 use super::health::{Fsyncs, encode_fsyncs};
 use crate::base::env::process::Process;
 use crate::state::origin::Traffic;
+use crate::state::peers::{KnownPeers, Pings};
 
-/// The pings of one peer.
-#[derive(Clone, Debug)]
-struct Pings {
-    failures: u64,
-    round_trips: Histogram,
-}
-
-#[derive(Clone, Debug, Default)]
-struct Peers {
-    pings: BTreeMap<NodeId, Pings>,
-    traffic: Arc<Traffic>,
-}
-
-/// What the node has measured of its peers.
-#[derive(Default)]
-pub(crate) struct EtcdMetrics(Mutex<Peers>);
-
-impl EtcdMetrics {
-    /// Sets the current peers and the counters of their traffic. The series of former members are removed.
-    pub(crate) fn follow(&self, others: &[NodeId], traffic: Arc<Traffic>) {
-        let mut peers = self.0.lock();
-        peers.pings.retain(|node, _| others.contains(node));
-        peers.traffic = traffic;
-    }
-
-    /// Records the round-trip time of a ping, or `None` if it has failed.
-    pub(crate) fn ping(&self, node: NodeId, took: Option<Duration>) {
-        let mut peers = self.0.lock();
-        // As in etcd, the buckets span 0.1 ms to 3 s.
-        let first = || Pings { failures: 0, round_trips: Histogram::new(exponential_buckets(0.0001, 2.0, 16)) };
-        let pings = peers.pings.entry(node).or_insert_with(first);
-        match took {
-            Some(took) => pings.round_trips.observe(took.as_secs_f64()),
-            None => pings.failures += 1,
-        }
-    }
-
-    /// Renders the series in the Prometheus text format.
-    pub(crate) fn text(&self, fsyncs: Option<Fsyncs>, quota_bytes: Option<u64>) -> String {
-        let peers = self.0.lock().clone();
-        let mut registry = Registry::default();
-        let mut text = String::new();
-        registry.register_collector(Box::new(Scrape { peers, fsyncs, quota_bytes, process: Process::now() }));
-        encode_registry(&mut text, &registry).expect("invariant: writing to a String does not fail");
-        Form::Text.write(text)
-    }
+/// Renders the series in the Prometheus text format.
+pub(crate) fn text(peers: &KnownPeers, fsyncs: Option<Fsyncs>, quota_bytes: Option<u64>) -> String {
+    let scrape = Scrape { pings: peers.pings(), traffic: peers.traffic.clone(), fsyncs, quota_bytes, process: Process::now() };
+    let mut registry = Registry::default();
+    let mut text = String::new();
+    registry.register_collector(Box::new(scrape));
+    encode_registry(&mut text, &registry).expect("invariant: writing to a String does not fail");
+    Form::Text.write(text)
 }
 
 /// The values of one scrape.
 #[derive(Debug)]
 struct Scrape {
-    peers: Peers,
+    pings: BTreeMap<NodeId, Pings>,
+    traffic: Arc<Traffic>,
     fsyncs: Option<Fsyncs>,
     quota_bytes: Option<u64>,
     process: Option<Process>,
@@ -87,8 +48,8 @@ fn counter(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: f
     encoder.encode_descriptor(name, help, None, MetricType::Counter)?.encode_counter::<NoLabelSet, _, u64>(&value, None)
 }
 
-impl Peers {
-    fn encode_all(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+impl Scrape {
+    fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Pings that another member did not answer";
         let mut failures = encoder.encode_descriptor("etcd_network_peer_sent_failures", help, None, MetricType::Counter)?;
         for (node, pings) in &self.pings {
@@ -112,7 +73,7 @@ impl Peers {
 impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let encoder = &mut encoder;
-        self.peers.encode_all(encoder)?;
+        self.encode_peers(encoder)?;
         if let Some(fsyncs) = &self.fsyncs {
             encode_fsyncs(encoder, "etcd_disk_wal_fsync_duration", fsyncs)?;
         }
