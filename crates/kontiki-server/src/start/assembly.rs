@@ -23,7 +23,7 @@ use crate::services::grpc;
 use crate::services::http::Probes;
 use crate::start::first_port::FirstPort;
 use crate::start::handoff::Handoff;
-use crate::start::loops::{AuditRows, Clients, Links, Loops};
+use crate::start::loops::{AuditRows, Clients, Loops};
 use crate::start::running::{Ground, Running};
 use crate::start::site::{BuilderOptions, Member, Ports, Settings};
 use crate::start::sockets::{Sockets, acceptor};
@@ -59,6 +59,14 @@ pub(super) struct Assembled {
     pub(super) running: parking_lot::Mutex<Option<Running>>,
 }
 
+/// What connects a node to its cluster.
+struct Links {
+    map: Arc<MapCopy>,
+    peers: Arc<Peers>,
+    /// Counts the changes of the map and of descriptors that the node's replicas have applied.
+    changes: watch::Receiver<u64>,
+}
+
 /// Starts a node on the current runtime, which is `own` unless the node shares the host's.
 ///
 /// The ports come first because a port in use is the most common mistake, and must not leave a partly initialized directory behind.
@@ -79,7 +87,7 @@ pub(super) async fn assemble(
 
     let this = &node.this;
     let clients = &node.clients;
-    let loops = Loops { this, clients, settings: &settings, member: &member, links: &links };
+    let loops = Loops { this, clients, settings: &settings, member: &member, transport: &links.peers };
     let started = async {
         node.run(loops.of_the_node(ended_connections, audit_rows, sockets.exposed()));
         let opens_system = wake_replicas(this, &settings.options).await?;
@@ -234,7 +242,7 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
     let was_moved_away = was_moved_away.map_err(|fault| Error::new(ErrorKind::Storage, fault.to_string()))?;
     let has_system = this.replicas.get(PartitionId::SYSTEM).is_some() || this.replicas.is_broken(PartitionId::SYSTEM);
     for group in this.replicas.all() {
-        replica::wake(this, &group);
+        replica::wake(this.node, &this.access, &this.stopping, &group);
     }
     Ok(!this.own.identity().joined && !was_moved_away && !has_system)
 }

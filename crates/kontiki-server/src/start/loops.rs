@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use kontiki_client::{Client, Endpoint};
 use kontiki_placement::LeaderPolicy;
 use kontiki_types::NodeId;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::cluster::access::rules;
@@ -25,21 +25,12 @@ use crate::leases::expiry_loop;
 use crate::local::Local;
 use crate::start::site::{Member, Settings};
 use crate::start::watchdog;
-use crate::state::map::MapCopy;
 use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
 use crate::txn::resolver;
 
 /// The entries that wait to be written to the audit log.
 pub(super) type AuditRows = mpsc::Receiver<(String, String)>;
-
-/// What connects a node to its cluster.
-pub(super) struct Links {
-    pub(super) map: Arc<MapCopy>,
-    pub(super) peers: Arc<Peers>,
-    /// Counts the changes of the map and of descriptors that the node's replicas have applied.
-    pub(super) changes: watch::Receiver<u64>,
-}
 
 /// The in-process clients of a node.
 pub(super) struct Clients {
@@ -60,7 +51,7 @@ pub(super) struct Loops<'a> {
     pub(super) clients: &'a Clients,
     pub(super) settings: &'a Settings,
     pub(super) member: &'a Member,
-    pub(super) links: &'a Links,
+    pub(super) transport: &'a Arc<Peers>,
 }
 
 impl Loops<'_> {
@@ -77,12 +68,14 @@ impl Loops<'_> {
         audit_rows: AuditRows,
         exposed: Option<String>,
     ) -> Vec<JoinHandle<()>> {
-        let Self { this, clients, settings, member, links: Links { peers: transport, changes, .. } } = *self;
-        let Parts { own, standing, map, network, disk, replicas, peers, loops, stopping, .. } = &**this;
+        let Self { this, clients, settings, member, transport } = *self;
+        let Parts { own, standing, map, network, disk, replicas, system, peers, loops, stopping, .. } = &**this;
         let env = &settings.env;
         let options = &settings.options;
         let dir = &member.dir;
         let all_clients = || [clients.host.clone(), clients.services.clone(), clients.steps.clone()];
+        let changer =
+            membership::Changer { own: own.clone(), map: map.clone(), network: network.clone(), transport: transport.clone() };
         vec![
             loops.spawn(
                 "detecting failed peers",
@@ -127,16 +120,19 @@ impl Loops<'_> {
             ),
             self.spawn("probing suspect links", link_probe::run(peers.clone(), own.clone(), network.clone(), transport.clone())),
             self.spawn("notifying clients of leaders", map_sync::inform_of_leaders(replicas.clone(), all_clients())),
-            loops.spawn("changing the members of partitions", membership::run(this.clone(), transport.clone(), changes.clone())),
+            loops.spawn(
+                "changing the members of partitions",
+                membership::run(changer, replicas.clone(), stopping.clone(), system.changes()),
+            ),
             self.spawn("replica checks", checks::run(this.clone(), settings.check_period)),
         ]
     }
 
     /// Starts the loops that create and change the cluster. The options must have been checked against the stored cluster.
     pub(super) fn of_the_cluster(&self, opens_system: bool) -> Vec<JoinHandle<()>> {
-        let Self { this, clients, settings, member, links } = *self;
+        let Self { this, clients, settings, member, .. } = *self;
         let options = &settings.options;
-        let Parts { own, standing, map, network, replicas, problems, loops, .. } = &**this;
+        let Parts { own, standing, map, network, replicas, access, problems, loops, aborting, .. } = &**this;
         let local = Arc::new(Local::new(this.clone()));
         let dirs = &settings.env.data_dirs;
         let spreads_leaders = settings.more.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());
@@ -153,8 +149,11 @@ impl Loops<'_> {
 
         vec![
             loops.spawn("creating the cluster", bootstrap::run(this.clone(), member.dir.clone(), plan, opens_system)),
-            loops.spawn("opening and deleting replicas", reconcile::run(this.clone(), links.changes.clone())),
-            loops.spawn("recovering from disk faults", disk_recovery::run(this.clone())),
+            loops.spawn("opening and deleting replicas", reconcile::run(this.clone())),
+            loops.spawn(
+                "recovering from disk faults",
+                disk_recovery::run(replicas.clone(), standing.clone(), access.clone(), aborting.clone()),
+            ),
             self.spawn("deciding readiness", readiness::run(this.clone(), options.balance)),
             loops.spawn(
                 "announcing this node's address",

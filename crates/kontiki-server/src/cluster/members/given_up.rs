@@ -14,17 +14,18 @@ use kontiki_types::{CallError, Descriptor, NamespaceId, NodeId, PartitionId, Rep
 
 use crate::cluster::system::audit;
 use crate::cluster::system::system_write::{descriptor_is, put_descriptor};
+use crate::state::Access;
 use crate::state::this_node::ThisNode;
 
 /// If a partition has one replica, and only keys of permanently deleted namespaces, returns the node of that replica.
-pub(crate) fn sole_holder(this: &ThisNode, descriptor: &Descriptor) -> Option<NodeId> {
+pub(crate) fn sole_holder(access: &Access, descriptor: &Descriptor) -> Option<NodeId> {
     let [sole] = descriptor.replicas[..] else { return None };
-    this.access.policy().namespaces().gone().any(|gone| gone.contains_range(&descriptor.range)).then_some(sole.node)
+    access.policy().namespaces().gone().any(|gone| gone.contains_range(&descriptor.range)).then_some(sole.node)
 }
 
 /// Leaves out the partitions that are given up, so that they keep no node from being removed.
 pub(crate) fn leave_out(this: &ThisNode, view: &mut View) {
-    view.map.partitions.retain(|one| view.leaders.contains_key(&one.id) || sole_holder(this, one).is_none());
+    view.map.partitions.retain(|one| view.leaders.contains_key(&one.id) || sole_holder(&this.access, one).is_none());
 }
 
 /// Returns the message of a refusal to remove a node. If a partition's only replica is the obstacle, the message also says what
@@ -70,7 +71,7 @@ pub(crate) async fn begin_again(this: &ThisNode, system: &Group, view: &View) ->
         return Ok(());
     }
     for old in &view.map.partitions {
-        if view.leaders.contains_key(&old.id) || sole_holder(this, old).is_none_or(is_member) {
+        if view.leaders.contains_key(&old.id) || sole_holder(&this.access, old).is_none_or(is_member) {
             continue;
         }
         let replicas = vec![Replica { id: old.next_replica, node: this.node, role: Role::Voter }];

@@ -18,9 +18,10 @@ use kontiki_types::{CallError, NodeId, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::state::this_node::ThisNode;
+use crate::state::{MapCopy, Network, OwnIdentity, Replicas};
 use crate::transport::Peers;
 
 /// The polling interval for events that do not change a descriptor, such as a replica catching up or a leader being
@@ -31,22 +32,36 @@ const LAG_ENTRIES_MAX: u64 = 256;
 /// The timeout for opening a replica on another node. A failed attempt is retried later.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// What the steps of a membership change need.
+#[derive(Clone)]
+pub(crate) struct Changer {
+    pub own: Arc<OwnIdentity>,
+    pub map: Arc<MapCopy>,
+    pub network: Arc<Network>,
+    pub transport: Arc<Peers>,
+}
+
 /// Runs until the node stops. `changes` is notified when the descriptor of one of this node's replicas has changed.
-pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::Receiver<u64>) {
+pub(crate) async fn run(
+    changer: Changer,
+    replicas: Arc<Replicas>,
+    stopping: CancellationToken,
+    mut changes: watch::Receiver<u64>,
+) {
     let busy: Arc<Mutex<HashSet<PartitionId>>> = Arc::default();
     let tasks = TaskTracker::new();
     loop {
         changes.mark_unchanged();
-        for group in this.replicas.all().into_iter().filter(may_change) {
+        for group in replicas.all().into_iter().filter(may_change) {
             if !busy.lock().contains(&group.partition()) && step(&group).is_some() {
                 busy.lock().insert(group.partition());
-                let this = this.clone();
-                let peers = peers.clone();
+                let changer = changer.clone();
+                let stopping = stopping.clone();
                 let busy = busy.clone();
                 tasks.spawn(async move {
                     tokio::select! {
-                        () = advance(&this, &peers, &group) => {}
-                        () = this.stopping.cancelled() => {}
+                        () = advance(&changer, &group) => {}
+                        () = stopping.cancelled() => {}
                     }
                     busy.lock().remove(&group.partition());
                 });
@@ -56,7 +71,7 @@ pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut changes: watch::R
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { break },
             () = sleep(POLL_EVERY) => {}
-            () = this.stopping.cancelled() => break,
+            () = stopping.cancelled() => break,
         }
     }
 
@@ -85,9 +100,9 @@ fn step(group: &Group) -> Option<(MemberStep, GroupMembership)> {
 }
 
 /// Executes membership changes until none is left or one fails.
-async fn advance(this: &ThisNode, peers: &Peers, group: &Group) {
+async fn advance(changer: &Changer, group: &Group) {
     while let Some((step, now)) = step(group).filter(|_| group.is_leader()) {
-        match carry_out(this, peers, group, &step, &now).await {
+        match carry_out(changer, group, &step, &now).await {
             Ok(()) => tracing::debug!(partition = %group.partition(), ?step, "a step of a membership change is done"),
             Err(error) => {
                 tracing::debug!(partition = %group.partition(), ?step, %error, "a step of a membership change is not done yet");
@@ -97,24 +112,18 @@ async fn advance(this: &ThisNode, peers: &Peers, group: &Group) {
     }
 }
 
-async fn carry_out(
-    this: &ThisNode,
-    peers: &Peers,
-    group: &Group,
-    step: &MemberStep,
-    now: &GroupMembership,
-) -> Result<(), CallError> {
+async fn carry_out(changer: &Changer, group: &Group, step: &MemberStep, now: &GroupMembership) -> Result<(), CallError> {
     match step {
         MemberStep::Finish => group.finish_joint(now.seen).await,
         MemberStep::AddLearner { replica, node } => {
-            open_replica(this, peers, group, *node).await?;
+            open_replica(changer, group, *node).await?;
             tracing::info!(partition = %group.partition(), %replica, %node, "a replica is added and catches up");
             group.add_learner(*replica, *node, now.seen).await
         }
         MemberStep::TransferLeader { to } => group.transfer_leader(*to).await,
         MemberStep::ChangeVoters { add, remove } => {
             let leaving = remove.intersection(&now.answers).filter_map(|id| now.nodes.get(id).copied()).collect();
-            check_have_applied_splits(this, group, leaving).await?;
+            check_have_applied_splits(&changer.network, group, leaving).await?;
             group.change_voters(add, remove, now.seen).await
         }
         MemberStep::RemoveNodes(gone) => group.remove_nodes(gone, now.seen).await,
@@ -129,13 +138,13 @@ async fn carry_out(
 
 /// Checks that the voters about to leave have applied the partition's last split. Otherwise the child partition's data
 /// would be deleted with their replicas.
-async fn check_have_applied_splits(this: &ThisNode, group: &Group, leaving: Vec<NodeId>) -> Result<(), CallError> {
+async fn check_have_applied_splits(network: &Network, group: &Group, leaving: Vec<NodeId>) -> Result<(), CallError> {
     let own = group.descriptor();
     if own.epoch.bounds == 1 {
         return Ok(());
     }
     for node in leaving {
-        let reports = this.network.client(OPEN_TIMEOUT)?.reports_of(node, None).await?;
+        let reports = network.client(OPEN_TIMEOUT)?.reports_of(node, None).await?;
         let mut held = reports.iter().filter(|report| report.descriptor.id == own.id && report.has_state);
         if held.any(|report| report.descriptor.epoch.bounds < own.epoch.bounds) {
             return Err(CallError::unavailable(format!("{node} has not applied the last split of {} yet", own.id)));
@@ -145,9 +154,9 @@ async fn check_have_applied_splits(this: &ThisNode, group: &Group, leaving: Vec<
 }
 
 /// Asks a node to open an empty replica. The request includes the descriptor, because the node's map may be older.
-async fn open_replica(this: &ThisNode, peers: &Peers, group: &Group, node: NodeId) -> Result<(), CallError> {
-    let known = this.map.current();
+async fn open_replica(changer: &Changer, group: &Group, node: NodeId) -> Result<(), CallError> {
+    let known = changer.map.current();
     let store = known.node(node).and_then(|info| info.store);
-    let opened = peers.open_replica(this.own.identity(), node, store, &group.descriptor(), OPEN_TIMEOUT).await;
+    let opened = changer.transport.open_replica(changer.own.identity(), node, store, &group.descriptor(), OPEN_TIMEOUT).await;
     opened.map_err(|error| CallError::unavailable(format!("{node} could not open its replica of {}: {error}", group.partition())))
 }

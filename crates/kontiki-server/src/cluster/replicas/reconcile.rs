@@ -8,7 +8,6 @@ use kontiki_raft::Group;
 use kontiki_storage::machine::Machine;
 use kontiki_types::reshape::Seal;
 use kontiki_types::{Descriptor, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, ReplicaId};
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::cluster::replicas::replica;
@@ -18,8 +17,10 @@ use crate::state::{Cause, SNAPSHOT_RECIPES};
 
 /// The interval for retrying after a failure, and for noticing changes that trigger no notification.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Runs until the node stops. `changes` is notified when the map has changed in this node's replica of the system partition.
-pub(crate) async fn run(this: ThisNode, mut changes: watch::Receiver<u64>) {
+
+/// Runs until the node stops.
+pub(crate) async fn run(this: ThisNode) {
+    let mut changes = this.system.changes();
     let mut others = this.map.heard();
     loop {
         changes.mark_unchanged();

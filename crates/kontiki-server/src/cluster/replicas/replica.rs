@@ -7,8 +7,10 @@ use kontiki_storage::machine::Machine;
 use kontiki_types::{Descriptor, Fault, NodeId, PartitionId, ReplicaId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::cluster::members::given_up;
+use crate::state::Access;
 use crate::state::this_node::ThisNode;
 
 /// The interval at which a new group without a leader starts another election.
@@ -40,7 +42,7 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
     match groups.create(descriptor).await {
         Ok(group) => {
             this.replicas.note_broken(partition, None);
-            wake(this, &group);
+            wake(this.node, &this.access, &this.stopping, &group);
             Ok(())
         }
         // Only this replica stays down, and its fault is reported. The others continue.
@@ -67,13 +69,13 @@ async fn was_deleted(this: &ThisNode, partition: PartitionId, replica: ReplicaId
 
 /// Prompts a newly opened group to elect a leader. Only the group's first voter acts. It writes the first entry of a new
 /// group, and campaigns immediately if it is the only voter.
-pub(crate) fn wake(this: &ThisNode, group: &Group) {
+pub(crate) fn wake(node: NodeId, access: &Access, stopping: &CancellationToken, group: &Group) {
     let descriptor = group.descriptor();
-    if first_voter(&descriptor) != Some(this.node) {
+    if first_voter(&descriptor) != Some(node) {
         return;
     }
-    let is_given_up = !group.reader().has_state() && given_up::sole_holder(this, &descriptor).is_some();
-    let stopping = this.stopping.clone();
+    let is_given_up = !group.reader().has_state() && given_up::sole_holder(access, &descriptor).is_some();
+    let stopping = stopping.clone();
     let group = group.clone();
     tokio::spawn(async move {
         tokio::select! {
