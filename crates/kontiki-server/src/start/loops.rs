@@ -15,10 +15,13 @@ use tokio::task::JoinHandle;
 
 use crate::cluster::access::rules;
 use crate::cluster::identity::{bootstrap, own_address, restored, rivals};
-use crate::cluster::members::{level, readmission};
+use crate::cluster::members::level;
+use crate::cluster::members::readmission::Readmission;
 use crate::cluster::namespaces;
+use crate::cluster::peers::map_sync::Fetcher;
 use crate::cluster::peers::{address_discovery, announce, failure_detector, link_probe, map_sync, ping};
-use crate::cluster::placement::{driver, measure, readiness};
+use crate::cluster::placement::readiness::Readiness;
+use crate::cluster::placement::{driver, measure};
 use crate::cluster::replicas::{checks, disk_recovery, disk_space, membership, progress, reconcile, unfit};
 use crate::cluster::system::audit;
 use crate::leases::expiry_loop;
@@ -28,6 +31,13 @@ use crate::start::watchdog;
 use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
 use crate::txn::resolver;
+
+/// Builds a loop's struct from clones of the owners that have the names of its fields.
+macro_rules! owners {
+    ($this:ident, $name:ident { $($owner:ident),* }) => {
+        $name { $($owner: $this.$owner.clone()),* }
+    };
+}
 
 /// The entries that wait to be written to the audit log.
 pub(super) type AuditRows = mpsc::Receiver<(String, String)>;
@@ -74,6 +84,8 @@ impl Loops<'_> {
         let options = &settings.options;
         let dir = &member.dir;
         let all_clients = || [clients.host.clone(), clients.services.clone(), clients.steps.clone()];
+        let fetcher = owners!(this, Fetcher { own, map, network, peers, problems });
+        let readmission = owners!(this, Readmission { own, standing, map, network, disk });
         let changer =
             membership::Changer { own: own.clone(), map: map.clone(), network: network.clone(), transport: transport.clone() };
         vec![
@@ -101,7 +113,7 @@ impl Loops<'_> {
                 "watching the data directory",
                 watchdog::run(own.clone(), standing.clone(), map.clone(), disk.clone(), dir.clone(), settings.finds_itself),
             ),
-            self.spawn("awaiting readmission", readmission::run(this.clone(), dir.clone(), member.rejoins)),
+            self.spawn("awaiting readmission", readmission.run(dir.clone(), member.rejoins)),
             loops.spawn(
                 "verifying this node's address",
                 own_address::run(
@@ -112,7 +124,7 @@ impl Loops<'_> {
                     [clients.host.clone(), clients.services.clone()],
                 ),
             ),
-            loops.spawn("fetching the map", map_sync::run(this.clone())),
+            loops.spawn("fetching the map", map_sync::run(fetcher, replicas.clone(), stopping.clone())),
             self.spawn("notifying clients of splits", map_sync::inform(map.clone(), all_clients())),
             loops.spawn(
                 "pinging peers",
@@ -146,6 +158,8 @@ impl Loops<'_> {
             gathers_leaders: options.balance && !spreads_leaders,
             is_list_plain: settings.is_list_plain,
         };
+        let fetcher = owners!(this, Fetcher { own, map, network, peers, problems });
+        let readiness = owners!(this, Readiness { own, map, network, replicas, system });
 
         vec![
             loops.spawn("creating the cluster", bootstrap::run(this.clone(), member.dir.clone(), plan, opens_system)),
@@ -154,7 +168,7 @@ impl Loops<'_> {
                 "recovering from disk faults",
                 disk_recovery::run(replicas.clone(), standing.clone(), access.clone(), aborting.clone()),
             ),
-            self.spawn("deciding readiness", readiness::run(this.clone(), options.balance)),
+            self.spawn("deciding readiness", readiness.run(standing.clone(), options.balance)),
             loops.spawn(
                 "announcing this node's address",
                 announce::run(own.clone(), standing.clone(), map.clone(), network.clone()),
@@ -169,10 +183,7 @@ impl Loops<'_> {
             self.spawn("detecting stalled writes", progress::run(replicas.clone(), problems.clone())),
             loops.spawn("resolving abandoned transactions", resolver::run(this.clone())),
             loops.spawn("expiring leases and keys", expiry_loop::run(this.clone())),
-            self.spawn(
-                "finding moved members",
-                address_discovery::run(this.clone(), address_discovery::configured_addrs(options)),
-            ),
+            self.spawn("finding moved members", address_discovery::run(fetcher, address_discovery::configured_addrs(options))),
             loops.spawn(
                 "placement",
                 driver::run(this.clone(), local, clients.services.clone(), options.balance, options.dead_after, policy),

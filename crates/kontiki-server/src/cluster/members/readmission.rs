@@ -29,10 +29,10 @@ use crate::base::remote::remote;
 use crate::cluster::system::system_write::node_is;
 use crate::cluster::system::{audit, system_write};
 use crate::directory::readmitted::Readmitted;
-use crate::state::Cause;
 use crate::state::origin::Origin;
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
+use crate::state::{Cause, Disk, MapCopy, Network, OwnIdentity, Standing};
 
 /// The interval at which a former member asks whether it has been readmitted.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -130,47 +130,58 @@ pub(crate) async fn is_readmitted(
     Err(CallError::unavailable("the leader of the system partition does not say which addresses are readmitted"))
 }
 
-/// Waits until this node is a former member and has been readmitted, and then asks for a restart. Ends when the node stops.
-/// `rejoins` means that the node needs no readmission once the departure of an earlier start is complete.
-pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, rejoins: bool) {
-    this.standing.refused().await;
-    while !this.standing.is_lost() {
-        if let Err(why) = look(&this, &dir, rejoins).await {
-            tracing::debug!(why, "it is not known whether this node has been readmitted");
-        }
-        sleep(ASK_EVERY).await;
-    }
+/// The loop in which a former member waits for its readmission.
+pub(crate) struct Readmission {
+    pub own: Arc<OwnIdentity>,
+    pub standing: Arc<Standing>,
+    pub map: Arc<MapCopy>,
+    pub network: Arc<Network>,
+    pub disk: Disk,
 }
 
-async fn look(this: &ThisNode, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<(), String> {
-    let map = this.map.current();
-    let node = this.node;
-    let identity = this.own.identity();
-    let addr = this.own.info().addr;
-    let is_former = map.node(node).is_some_and(|own| !own.state.is_member());
-    // A Kontiki version that does not support the cluster's level could not join.
-    if !is_former || !(Level::MEMBERSHIP..=this.level.known()).contains(&map.level) {
-        return Ok(());
+impl Readmission {
+    /// Waits until this node is a former member and has been readmitted, and then asks for a restart. Ends when the node stops.
+    /// `rejoins` means that the node needs no readmission once the departure of an earlier start is complete.
+    pub(crate) async fn run(self, dir: Arc<dyn DataDir>, rejoins: bool) {
+        self.standing.refused().await;
+        while !self.standing.is_lost() {
+            if let Err(why) = self.look(&dir, rejoins).await {
+                tracing::debug!(why, "it is not known whether this node has been readmitted");
+            }
+            sleep(ASK_EVERY).await;
+        }
     }
 
-    let has_left = rejoins && map.node(node).is_some_and(|own| own.state == NodeState::Gone);
-    let is_readmitted =
-        if has_left { Ok(true) } else { is_readmitted(&this.network.dial, Some(identity.cluster), &map, &addr).await };
-    if !is_readmitted.map_err(|error| error.to_string())? || this.standing.is_lost() {
-        return Ok(());
-    }
+    async fn look(&self, dir: &Arc<dyn DataDir>, rejoins: bool) -> Result<(), String> {
+        let map = self.map.current();
+        let node = self.own.node();
+        let identity = self.own.identity();
+        let addr = self.own.info().addr;
+        let is_former = map.node(node).is_some_and(|own| !own.state.is_member());
+        // A Kontiki version that does not support the cluster's level could not join.
+        if !is_former || !(Level::MEMBERSHIP..=self.own.level.known()).contains(&map.level) {
+            return Ok(());
+        }
 
-    let readmitted = Readmitted::of(identity, this.map.others(node));
-    let event = if has_left { "has left" } else { "was readmitted" };
-    let dir = dir.clone();
-    match this.disk.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
-        Ok(()) => this.standing.exclude(
-            Cause::StartsAgain,
-            format!("{node} {event}: start this node again, and it sets its data aside and joins as a new one"),
-        ),
-        Err(error) => this.standing.exclude(Cause::NoMember, format!("{node} {event}, but cannot return yet: {error}")),
+        let has_left = rejoins && map.node(node).is_some_and(|own| own.state == NodeState::Gone);
+        let is_readmitted =
+            if has_left { Ok(true) } else { is_readmitted(&self.network.dial, Some(identity.cluster), &map, &addr).await };
+        if !is_readmitted.map_err(|error| error.to_string())? || self.standing.is_lost() {
+            return Ok(());
+        }
+
+        let readmitted = Readmitted::of(identity, self.map.others(node));
+        let event = if has_left { "has left" } else { "was readmitted" };
+        let dir = dir.clone();
+        match self.disk.blocking(move || readmitted.keep(dir.as_ref())).await.map_err(|fault| fault.to_string())? {
+            Ok(()) => self.standing.exclude(
+                Cause::StartsAgain,
+                format!("{node} {event}: start this node again, and it sets its data aside and joins as a new one"),
+            ),
+            Err(error) => self.standing.exclude(Cause::NoMember, format!("{node} {event}, but cannot return yet: {error}")),
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -16,9 +16,9 @@ use kontiki_types::{Bytes, CallError, Level, NamespaceId, NodeState, Op, Partiti
 
 use crate::cluster::system::{audit, system_write};
 use crate::state::origin::Origin;
-use crate::state::status;
 use crate::state::system_partition::ClusterRecord;
 use crate::state::this_node::ThisNode;
+use crate::state::{Network, Replicas, SystemPartition, status};
 
 /// The timeout of a request for the replication factors.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,14 +26,19 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const REPAIRABLE: u32 = 3;
 
 /// Returns the replication factors, from this node's replica of the system partition or else from its leader.
-pub(crate) async fn factors(this: &ThisNode, map: &PartitionMap) -> Option<Replication> {
+pub(crate) async fn factors(
+    replicas: &Replicas,
+    system: &SystemPartition,
+    network: &Network,
+    map: &PartitionMap,
+) -> Option<Replication> {
     if map.level < Level::MEMBERSHIP {
         return None;
     }
-    match this.replicas.get(PartitionId::SYSTEM) {
-        Some(system) => this.system.read(&system).await.ok().map(|held| Replication::clone(&held.replication)),
+    match replicas.get(PartitionId::SYSTEM) {
+        Some(replica) => system.read(&replica).await.ok().map(|held| Replication::clone(&held.replication)),
         None => {
-            let client = this.network.client(REQUEST_TIMEOUT).ok()?;
+            let client = network.client(REQUEST_TIMEOUT).ok()?;
             client.replication().await.ok()
         }
     }
@@ -42,7 +47,7 @@ pub(crate) async fn factors(this: &ThisNode, map: &PartitionMap) -> Option<Repli
 /// Says how each partition on this node gets two other replicas.
 pub(crate) async fn way_to_three_replicas(this: &ThisNode) -> String {
     let map = this.map.current();
-    let Some(now) = factors(this, &map).await else {
+    let Some(now) = factors(&this.replicas, &this.system, &this.network, &map).await else {
         return "`kontiki replicas` shows which numbers to raise".to_owned();
     };
 

@@ -25,8 +25,7 @@ use kontiki_types::{NodeInfo, PartitionMap};
 use tokio::time::{Instant, sleep_until};
 
 use crate::base::options::NodeOptions;
-use crate::cluster::peers::map_sync::hear_unless_forked;
-use crate::state::this_node::ThisNode;
+use crate::cluster::peers::map_sync::{Fetcher, hear_unless_forked};
 
 /// The bounds of the backoff between rounds. It starts short, because other nodes are starting too, and grows because some
 /// addresses, such as a load balancer's, never belong to a node.
@@ -45,14 +44,14 @@ pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
-    let mut map = this.map.subscribe();
+pub(crate) async fn run(fetcher: Fetcher, configured_addrs: Vec<String>) {
+    let mut map = fetcher.map.subscribe();
     let mut asked = BTreeSet::new();
     let mut retries = 0_u32;
     let mut due = Instant::now();
     loop {
         let known = map.borrow_and_update().clone();
-        let candidates = candidates(&this, &known, &configured_addrs);
+        let candidates = candidates(&fetcher, &known, &configured_addrs);
         if !candidates.is_subset(&asked) {
             retries = 0;
             due = Instant::now();
@@ -60,7 +59,7 @@ pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
         asked = candidates;
 
         if Instant::now() >= due {
-            join_all(asked.iter().map(|addr| look(&this, &known, addr))).await;
+            join_all(asked.iter().map(|addr| look(&fetcher, &known, addr))).await;
             due = Instant::now() + backoff(RETRY_AFTER_MIN, RETRY_AFTER_MAX, retries);
             retries = retries.saturating_add(1);
         }
@@ -76,63 +75,63 @@ pub(crate) async fn run(this: ThisNode, configured_addrs: Vec<String>) {
 }
 
 /// Returns the addresses at which a member may run that the map lists elsewhere.
-fn candidates(this: &ThisNode, known: &PartitionMap, configured_addrs: &[String]) -> BTreeSet<String> {
+fn candidates(fetcher: &Fetcher, known: &PartitionMap, configured_addrs: &[String]) -> BTreeSet<String> {
     let members = || known.nodes.iter().filter(|node| node.state.is_member());
     let unlisted = configured_addrs.iter().filter(|addr| members().all(|node| node.addr != **addr));
     let mut addrs: BTreeSet<String> = unlisted.cloned().collect();
 
-    let pinged = this.peers.answered();
+    let pinged = fetcher.peers.answered();
     for silent in known.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)) {
         addrs.insert(silent.addr.clone());
-        addrs.extend(this.map.other_addrs(silent.id));
+        addrs.extend(fetcher.map.other_addrs(silent.id));
     }
 
-    let own = this.own.info();
+    let own = fetcher.own.info();
     addrs.extend(known.node(own.id).map(|listed| listed.addr.clone()).filter(|listed| *listed != own.addr));
     addrs
 }
 
 /// Asks the node at `addr` for its status, or for its map if this node has no map that lists it.
-async fn look(this: &ThisNode, known: &PartitionMap, addr: &str) {
+async fn look(fetcher: &Fetcher, known: &PartitionMap, addr: &str) {
     if known.partitions.is_empty() {
-        return fetch_map(this, addr).await;
+        return fetch_map(fetcher, addr).await;
     }
 
-    let Some(status) = status_at(this, addr).await else { return };
+    let Some(status) = status_at(fetcher, addr).await else { return };
     let NodeInfo { id, addr: advertised, .. } = &status.node;
     if known.node(*id).is_none() {
-        return fetch_map(this, addr).await;
+        return fetch_map(fetcher, addr).await;
     }
 
-    let Some(listed) = known.node(*id).filter(|listed| *id != this.node && is_member(listed, &status)) else {
+    let Some(listed) = known.node(*id).filter(|listed| *id != fetcher.own.node() && is_member(listed, &status)) else {
         tracing::debug!(addr, node = %id, "the node at this address is not another member in the cluster map");
         return;
     };
-    if listed.addr == *advertised || answers_at(this, listed, &listed.addr).await {
+    if listed.addr == *advertised || answers_at(fetcher, listed, &listed.addr).await {
         return;
     }
 
-    let has_moved = advertised == addr || answers_at(this, listed, advertised).await;
-    if has_moved && this.map.note_found(*id, advertised) {
+    let has_moved = advertised == addr || answers_at(fetcher, listed, advertised).await;
+    if has_moved && fetcher.map.note_found(*id, advertised) {
         tracing::info!(node = %id, addr = advertised, "found a member at a different address from the one in the map");
     }
 }
 
-async fn fetch_map(this: &ThisNode, addr: &str) {
-    if let Ok(node) = this.network.member_at(addr)
+async fn fetch_map(fetcher: &Fetcher, addr: &str) {
+    if let Ok(node) = fetcher.network.member_at(addr)
         && let Ok(map) = node.map(REQUEST_TIMEOUT).await
     {
-        hear_unless_forked(this, &map).await;
+        hear_unless_forked(fetcher, &map).await;
     }
 }
 
-async fn status_at(this: &ThisNode, addr: &str) -> Option<NodeStatus> {
-    let status = this.network.member_at(addr).ok()?.status(REQUEST_TIMEOUT).await;
+async fn status_at(fetcher: &Fetcher, addr: &str) -> Option<NodeStatus> {
+    let status = fetcher.network.member_at(addr).ok()?.status(REQUEST_TIMEOUT).await;
     status.inspect_err(|error| tracing::debug!(addr, %error, "no node of this cluster answers there")).ok()
 }
 
-async fn answers_at(this: &ThisNode, listed: &NodeInfo, addr: &str) -> bool {
-    status_at(this, addr).await.is_some_and(|status| is_member(listed, &status))
+async fn answers_at(fetcher: &Fetcher, listed: &NodeInfo, addr: &str) -> bool {
+    status_at(fetcher, addr).await.is_some_and(|status| is_member(listed, &status))
 }
 
 /// Returns whether the responding node is this member, and takes part in the cluster.

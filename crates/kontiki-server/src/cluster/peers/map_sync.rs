@@ -25,11 +25,11 @@ use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionId, PartitionMap};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 
 use crate::base::remote::remote;
 use crate::directory::members;
-use crate::state::this_node::ThisNode;
-use crate::state::{Disk, MapCopy, OwnIdentity, Replicas, Standing};
+use crate::state::{Disk, KnownPeers, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing};
 
 /// The polling interval of a node without a replica of the system partition.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -47,33 +47,42 @@ const MAPS_PER_SUSPICION: usize = 4;
 /// It covers a new connection with TLS over a slow link, whose round trip may not be measured yet.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// What is needed to fetch maps from other members, here and in `address_discovery`.
+pub(crate) struct Fetcher {
+    pub own: Arc<OwnIdentity>,
+    pub map: Arc<MapCopy>,
+    pub network: Arc<Network>,
+    pub peers: Arc<KnownPeers>,
+    pub problems: Arc<Problems>,
+}
+
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode) {
-    let mut suspicions = this.map.suspicions();
+pub(crate) async fn run(fetcher: Fetcher, replicas: Arc<Replicas>, stopping: CancellationToken) {
+    let mut suspicions = fetcher.map.suspicions();
     let mut next = Instant::now();
     for turn in 0_usize.. {
         let suspected = tokio::select! {
             changed = suspicions.changed() => if changed.is_err() { return } else { true },
             () = sleep_until(next) => false,
-            () = this.stopping.cancelled() => return,
+            () = stopping.cancelled() => return,
         };
         tokio::select! {
-            () = ask(&this, suspected, turn) => {}
-            () = this.stopping.cancelled() => return,
+            () = ask(&fetcher, suspected, turn) => {}
+            () = stopping.cancelled() => return,
         }
-        next = Instant::now() + polling_interval(&this);
+        next = Instant::now() + polling_interval(&replicas, &fetcher.map);
         tokio::select! {
             () = sleep(ASK_RETRY_AFTER) => {}
-            () = this.stopping.cancelled() => return,
+            () = stopping.cancelled() => return,
         }
     }
 }
 
-fn polling_interval(this: &ThisNode) -> Duration {
-    if this.replicas.get(PartitionId::SYSTEM).is_none() {
+fn polling_interval(replicas: &Replicas, map: &MapCopy) -> Duration {
+    if replicas.get(PartitionId::SYSTEM).is_none() {
         return ASK_EVERY;
     }
-    let partitions = this.map.current().partitions.len() as u32;
+    let partitions = map.current().partitions.len() as u32;
     (ASK_SELDOM_PER_PARTITION * partitions).clamp(ASK_SELDOM_MIN, ASK_SELDOM_MAX)
 }
 
@@ -133,15 +142,16 @@ pub(crate) async fn keep_members(
 }
 
 /// Fetches the map from other members: from several if the map is `suspected` to be stale, otherwise until one responds.
-async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
-    let map = this.map.current();
+async fn ask(fetcher: &Fetcher, suspected: bool, turn: usize) {
+    let own = fetcher.own.node();
+    let map = fetcher.map.current();
     let holders = map.get(PartitionId::SYSTEM).map(|system| system.replicas.clone()).unwrap_or_default();
-    let of_holders: Vec<String> = holders.iter().filter(|r| r.node != this.node).filter_map(|r| this.map.addr(r.node)).collect();
-    let mut addrs = order(&of_holders, this.map.others(this.node), this.node, turn);
+    let of_holders: Vec<String> = holders.iter().filter(|r| r.node != own).filter_map(|r| fetcher.map.addr(r.node)).collect();
+    let mut addrs = order(&of_holders, fetcher.map.others(own), own, turn);
 
     // Each silent member may cost a timeout, and a crash loop leaves many of them. The first keeps its turn: members refuse the pings
     // of a removed node, which would otherwise ask only other removed nodes, and never learn of its removal.
-    let pinged = this.peers.answered();
+    let pinged = fetcher.peers.answered();
     let silent: BTreeSet<_> =
         map.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)).map(|node| &node.addr).collect();
     if let [_, rest @ ..] = &mut addrs[..] {
@@ -153,8 +163,8 @@ async fn ask(this: &ThisNode, suspected: bool, turn: usize) {
         if maps >= MAPS_PER_SUSPICION && !of_holders.contains(&addr) {
             continue;
         }
-        match map_at(&addr, &this.network.dial, this.own.identity().cluster).await {
-            Ok(told) if !told.partitions.is_empty() && hear_unless_forked(this, &told).await => {
+        match map_at(&addr, &fetcher.network.dial, fetcher.own.identity().cluster).await {
+            Ok(told) if !told.partitions.is_empty() && hear_unless_forked(fetcher, &told).await => {
                 if !suspected {
                     return;
                 }
@@ -195,14 +205,14 @@ fn in_turn(mut addrs: Vec<String>, turn: usize) -> Vec<String> {
 
 /// Merges another member's map, unless it has registered a process that runs on an older copy of its directory. Only a majority
 /// that was reverted together does that. Its map would make this node follow it, and drop the writes that it lacks.
-pub(crate) async fn hear_unless_forked(this: &ThisNode, told: &PartitionMap) -> bool {
-    let copy = &this.map;
+pub(crate) async fn hear_unless_forked(fetcher: &Fetcher, told: &PartitionMap) -> bool {
+    let copy = &fetcher.map;
     let mut asked = Vec::new();
-    for node in told.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node) {
+    for node in told.nodes.iter().filter(|node| node.state.is_member() && node.id != fetcher.own.node()) {
         let known = copy.member(node.id).unwrap_or_default().incarnation;
         if known.starts > 0 && known.nonce != node.incarnation.nonce {
             asked.push(async move {
-                let status = this.network.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?;
+                let status = fetcher.network.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?;
                 let nonce = node.incarnation.nonce;
                 (status.node.incarnation.nonce == nonce && status.is_older_copy_of(known)).then_some((node.id, nonce))
             });
@@ -211,7 +221,7 @@ pub(crate) async fn hear_unless_forked(this: &ThisNode, told: &PartitionMap) -> 
     let found: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     // With a map, `rivals` reports these processes.
     let reported = found.iter().filter(|_| copy.current().partitions.is_empty());
-    this.problems.note("forked map", reported.map(|(node, _)| older_copy(*node)));
+    fetcher.problems.note("forked map", reported.map(|(node, _)| older_copy(*node)));
     let is_forked = copy.lists_older_copy(told, found);
     if !is_forked {
         copy.hear(told);

@@ -9,6 +9,7 @@
 //! drop the healthy nodes when they are needed most.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -19,8 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::members::replication::{factors, with_factors};
 use crate::cluster::system::survey::{is_empty, of_the_right_nodes};
-use crate::state::Event;
-use crate::state::this_node::ThisNode;
+use crate::state::{Event, MapCopy, Network, OwnIdentity, Replicas, Standing, SystemPartition};
 
 /// The bounds of the pause between two checks. The pause grows with the time since the node started.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -39,9 +39,17 @@ const ASSIGNED_WITHIN: Duration = Duration::from_secs(3);
 /// How long a node is unready before it logs what it waits for.
 const LOG_AFTER: Duration = Duration::from_secs(10);
 
+/// What the readiness checks read.
+pub(crate) struct Readiness {
+    pub own: Arc<OwnIdentity>,
+    pub map: Arc<MapCopy>,
+    pub network: Arc<Network>,
+    pub replicas: Arc<Replicas>,
+    pub system: Arc<SystemPartition>,
+}
+
 /// The state of the readiness checks after one start of the node.
-struct Readiness {
-    this: ThisNode,
+struct Progress {
     /// Whether the placement driver is allowed to move replicas.
     moves: bool,
     caught_up: BTreeSet<PartitionId>,
@@ -49,59 +57,59 @@ struct Readiness {
     filled_at: Option<Instant>,
 }
 
-/// Runs until the node is ready for the first time, or stops.
-pub(crate) async fn run(this: ThisNode, moves: bool) {
-    let started = Instant::now();
-    let is_new = this.own.identity().joined && this.replicas.all().is_empty();
-    let mut readiness = Readiness { this, moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
-    let mut has_logged = false;
-    while let Err(missing) = readiness.check().await {
-        if !has_logged && started.elapsed() > LOG_AFTER {
-            tracing::info!(node = %readiness.this.node, "the node is not ready yet: {missing}");
-            has_logged = true;
-        }
-        readiness.this.standing.note(Event::Waits(missing));
-        let others = readiness.this.map.others(readiness.this.node).len();
-        let pauses = if readiness.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
-        sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX) * pauses as u32).await;
-    }
-    readiness.this.standing.note(Event::CaughtUp);
-    tracing::info!(node = %readiness.this.node, "the node has its replicas, and they have caught up");
-}
-
 impl Readiness {
+    /// Runs until the node is ready for the first time, or stops.
+    pub(crate) async fn run(self, standing: Arc<Standing>, moves: bool) {
+        let started = Instant::now();
+        let is_new = self.own.identity().joined && self.replicas.all().is_empty();
+        let mut progress = Progress { moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
+        let mut has_logged = false;
+        while let Err(missing) = self.check(&mut progress).await {
+            if !has_logged && started.elapsed() > LOG_AFTER {
+                tracing::info!(node = %self.own.node(), "the node is not ready yet: {missing}");
+                has_logged = true;
+            }
+            standing.note(Event::Waits(missing));
+            let others = self.map.others(self.own.node()).len();
+            let pauses = if progress.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
+            sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX) * pauses as u32).await;
+        }
+        standing.note(Event::CaughtUp);
+        tracing::info!(node = %self.own.node(), "the node has its replicas, and they have caught up");
+    }
+
     /// Returns what the node still waits for, if anything.
-    async fn check(&mut self) -> Result<(), String> {
-        let map = self.this.map.current();
-        let node = self.this.node;
+    async fn check(&self, progress: &mut Progress) -> Result<(), String> {
+        let map = self.map.current();
+        let node = self.own.node();
         let Some(listed) = map.node(node).filter(|_| !map.partitions.is_empty()) else {
             return Err("the map does not list this node yet".to_owned());
         };
-        self.check_reached(&map, listed)?;
+        self.check_reached(progress, &map, listed)?;
 
         let own: Vec<_> =
             map.partitions.iter().filter_map(|descriptor| Some((descriptor, descriptor.replica_on(node)?))).collect();
         if let Some((joining, _)) = own.iter().find(|(_, replica)| !replica.votes()) {
-            self.filled_at = Some(Instant::now());
+            progress.filled_at = Some(Instant::now());
             return Err(format!("the replica of {} is still being copied to this node", joining.id));
         }
-        let behind = own.iter().filter(|(descriptor, _)| !self.caught_up.contains(&descriptor.id));
-        let checked = join_all(behind.map(|(descriptor, _)| catch_up(&self.this, descriptor))).await;
-        self.caught_up.extend(checked.iter().flatten());
+        let behind = own.iter().filter(|(descriptor, _)| !progress.caught_up.contains(&descriptor.id));
+        let checked = join_all(behind.map(|(descriptor, _)| catch_up(&self.replicas, descriptor))).await;
+        progress.caught_up.extend(checked.iter().flatten());
         checked.into_iter().try_for_each(|checked| checked.map(drop))?;
-        if self.moves && own.len() < map.partitions.len() {
-            self.check_nothing_is_to_come(&map).await?;
+        if progress.moves && own.len() < map.partitions.len() {
+            self.check_nothing_is_to_come(progress, &map).await?;
         }
         // Check that the map is unchanged, because a map that was read before the system partition had caught up may lack
         // replicas.
-        let now = self.this.map.current();
+        let now = self.map.current();
         if now.partitions == map.partitions { Ok(()) } else { Err("the map has just changed".to_owned()) }
     }
 
     /// Checks that the cluster has reached this node at the address that it advertises. The node's own requests prove nothing,
     /// because they use its own connections.
-    fn check_reached(&mut self, map: &PartitionMap, listed: &NodeInfo) -> Result<(), String> {
-        let is_founding = self.this.own.start.is_new && !self.this.own.identity().joined;
+    fn check_reached(&self, progress: &mut Progress, map: &PartitionMap, listed: &NodeInfo) -> Result<(), String> {
+        let is_founding = self.own.start.is_new && !self.own.identity().joined;
         let mut replicas = map.partitions.iter().flat_map(|descriptor| &descriptor.replicas);
         if is_founding || replicas.all(|replica| replica.node == listed.id) {
             return Ok(());
@@ -109,13 +117,13 @@ impl Readiness {
 
         // The instances of one release may reach only each other, so the placement driver must have registered a new node too.
         let is_registered = listed.incarnation != Incarnation::UNKNOWN || !is_empty(map, listed.id);
-        let addr = self.this.own.info().addr;
-        if self.this.network.is_reached() && is_registered && listed.addr == addr {
+        let addr = self.own.info().addr;
+        if self.network.is_reached() && is_registered && listed.addr == addr {
             return Ok(());
         }
 
         // The cluster assigns replicas only to a node that it has reached.
-        self.filled_at = self.filled_at.map(|_| Instant::now());
+        progress.filled_at = progress.filled_at.map(|_| Instant::now());
         Err(format!(
             "the other members have not reached this node at {addr}; if that lasts, correct the address that it advertises, or let \
              them connect to it"
@@ -123,25 +131,26 @@ impl Readiness {
     }
 
     /// Checks that the placement driver is not about to assign a replica to this node.
-    async fn check_nothing_is_to_come(&mut self, map: &PartitionMap) -> Result<(), String> {
-        let client = self.this.network.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
+    async fn check_nothing_is_to_come(&self, progress: &mut Progress, map: &PartitionMap) -> Result<(), String> {
+        let client = self.network.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
         let statuses = of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
         let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).filter(|status| status.fault.is_none());
-        let node = self.this.node;
+        let node = self.own.node();
         let reported = answers().map(|status| status.replicas).max().unwrap_or(0);
         let view = View { map: map.clone(), alive: answers().map(|status| status.node.id).collect(), ..View::default() };
         if !view.alive.contains(&node) || view.alive.len() < 2 {
             return Err("no other node answers, so it is not known which replicas are meant for this one".to_owned());
         }
-        let factors = factors(&self.this, map).await.unwrap_or_else(|| Replication::new(reported, BTreeMap::new()));
+        let factors = factors(&self.replicas, &self.system, &self.network, map).await;
+        let factors = factors.unwrap_or_else(|| Replication::new(reported, BTreeMap::new()));
         let view = with_factors(view, &factors);
         let factor = factors.namespaces.values().copied().fold(factors.cluster, u32::min);
         if let Some(partition) = short_of_replicas(&view, node) {
-            self.filled_at = Some(Instant::now());
+            progress.filled_at = Some(Instant::now());
             return Err(format!("{partition} lacks a replica, which this node may be given"));
         }
         let has_spare_nodes = map.nodes.iter().filter(|info| info.state == NodeState::Active).count() > factor as usize;
-        if has_spare_nodes && self.filled_at.is_some_and(|at| at.elapsed() < ASSIGNED_WITHIN) {
+        if has_spare_nodes && progress.filled_at.is_some_and(|at| at.elapsed() < ASSIGNED_WITHIN) {
             return Err("the cluster may still move replicas to this node".to_owned());
         }
         Ok(())
@@ -149,10 +158,9 @@ impl Readiness {
 }
 
 /// Waits briefly for this node's replica of a partition to catch up with its leader.
-async fn catch_up(this: &ThisNode, descriptor: &Descriptor) -> Result<PartitionId, String> {
+async fn catch_up(replicas: &Replicas, descriptor: &Descriptor) -> Result<PartitionId, String> {
     let partition = descriptor.id;
-    let group =
-        this.replicas.get(partition).ok_or_else(|| format!("the replica of {partition} is not open: it is being created"))?;
+    let group = replicas.get(partition).ok_or_else(|| format!("the replica of {partition} is not open: it is being created"))?;
     if group.leader().is_none() {
         return Err(format!("{partition} has no known leader"));
     }
