@@ -1,6 +1,7 @@
 //! Advances each replica's lease clock and starts due expiry jobs on leaders. Jobs run concurrently.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -8,11 +9,13 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use kontiki_raft::Group;
 use kontiki_types::lease::LeaseRef;
-use kontiki_types::{Level, PartitionId};
+use kontiki_types::{ClusterLevel, Level, PartitionId};
 use tokio::time::{MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
 
 use super::jobs;
-use crate::state::this_node::ThisNode;
+use crate::state::metrics::Metrics;
+use crate::state::{Disk, MapCopy, Network, Replicas};
 
 const TICK_EVERY: Duration = Duration::from_millis(100);
 /// The number of ticks between checks of remote leases, which have keys in this partition but are stored in another.
@@ -39,8 +42,17 @@ enum Job {
     RemoteLeases(Option<PartitionId>),
 }
 
+/// The owners that the jobs use.
+pub(crate) struct Expiry {
+    pub map: Arc<MapCopy>,
+    pub network: Arc<Network>,
+    pub disk: Disk,
+    pub level: ClusterLevel,
+    pub metrics: Arc<Metrics>,
+}
+
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode) {
+pub(crate) async fn run(owners: Expiry, replicas: Arc<Replicas>, stopping: CancellationToken) {
     let mut running = FuturesUnordered::new();
     let mut busy = BTreeSet::new();
     let mut ticks = interval(TICK_EVERY);
@@ -51,19 +63,19 @@ pub(crate) async fn run(this: ThisNode) {
     loop {
         tokio::select! {
             biased;
-            () = this.stopping.cancelled() => return,
+            () = stopping.cancelled() => return,
             _ = ticks.tick() => {
                 tick_count += 1;
                 let counts_before = std::mem::take(&mut counts);
-                for group in this.replicas.all().into_iter().filter(|group| group.reader().has_ends()) {
+                for group in replicas.all().into_iter().filter(|group| group.reader().has_ends()) {
                     let is_new = !counts_before.contains_key(&group.partition());
-                    for (job, remotes) in due_jobs(&this, &group, (is_new, tick_count % REMOTES_EVERY == 0), &mut counts) {
+                    for (job, remotes) in due_jobs(&owners, &group, (is_new, tick_count % REMOTES_EVERY == 0), &mut counts) {
                         if busy.insert((group.partition(), job)) {
-                            running.push(run_job(&this, group.clone(), job, remotes));
+                            running.push(run_job(&owners, group.clone(), job, remotes));
                         }
                     }
                 }
-                this.metrics.leases.leases.set(counts.values().sum::<usize>() as i64);
+                owners.metrics.leases.leases.set(counts.values().sum::<usize>() as i64);
             }
             Some(done) = running.next() => drop(busy.remove(&done)),
         }
@@ -72,10 +84,10 @@ pub(crate) async fn run(this: ThisNode) {
 
 /// Records the lease clocks, and removes what has expired, after the loop has ended. A leader with followers records its clock
 /// when it hands over.
-pub(crate) async fn finish(this: &ThisNode) {
-    let mut groups = this.replicas.all();
+pub(crate) async fn finish(replicas: &Replicas, disk: &Disk, metrics: &Metrics) {
+    let mut groups = replicas.all();
     groups.retain(|group| group.reader().has_ends() && group.is_sole_replica());
-    for finished in join_all(groups.iter().map(|group| jobs::finish(this, group))).await {
+    for finished in join_all(groups.iter().map(|group| jobs::finish(disk, metrics, group))).await {
         if let Err(error) = finished {
             tracing::debug!(%error, "the lease clock is not recorded, so leases and TTLs last longer");
         }
@@ -85,14 +97,14 @@ pub(crate) async fn finish(this: &ThisNode) {
 /// Advances a replica's lease clock and returns the jobs that are due. If this node leads the partition, its lease count is
 /// recorded in `counts`. `is_new` means that this node did not lead it at the previous tick.
 fn due_jobs(
-    this: &ThisNode,
+    owners: &Expiry,
     group: &Group,
     (is_new, checks_remote): (bool, bool),
     counts: &mut BTreeMap<PartitionId, usize>,
 ) -> BTreeMap<Job, Vec<LeaseRef>> {
     let now_ms = group.turn_led_time().filter(|_| group.reader().seal().is_none());
     let mut due = BTreeMap::<_, Vec<_>>::new();
-    this.metrics.leases.stood.inc_by(group.take_time_stood().as_secs_f64());
+    owners.metrics.leases.stood.inc_by(group.take_time_stood().as_secs_f64());
 
     let expiry = group.reader().ends();
     let mut table = expiry.lock();
@@ -101,7 +113,7 @@ fn due_jobs(
         let has_deadlines = table.has_deadlines();
         // Release the lease table first, because the lease clock takes its own lock and then the table's.
         drop(table);
-        if has_deadlines && this.level.allows(Level::HARDENING) && group.doubts_led_time() {
+        if has_deadlines && owners.level.allows(Level::HARDENING) && group.doubts_led_time() {
             due.insert(Job::Compare, Vec::new());
         }
         return due;
@@ -125,20 +137,20 @@ fn due_jobs(
     }
     drop(table);
 
-    let map = this.map.current();
+    let map = owners.map.current();
     remotes
         .into_iter()
         .for_each(|remote| due.entry(Job::RemoteLeases(map.lookup(&remote.at).map(|home| home.id))).or_default().push(remote));
     due
 }
 
-async fn run_job(this: &ThisNode, group: Group, job: Job, remotes: Vec<LeaseRef>) -> (PartitionId, Job) {
+async fn run_job(owners: &Expiry, group: Group, job: Job, remotes: Vec<LeaseRef>) -> (PartitionId, Job) {
     let result = match job {
         Job::Record => jobs::record(&group).await,
-        Job::Expire => jobs::expire(this, &group).await,
-        Job::Walk => jobs::preload(this, &group).await,
-        Job::Compare => jobs::compare(this, &group).await,
-        Job::RemoteLeases(_) => jobs::check_remote(this, &group, &remotes).await,
+        Job::Expire => jobs::expire(&owners.metrics, &group).await,
+        Job::Walk => jobs::preload(&owners.disk, &group).await,
+        Job::Compare => jobs::compare(&owners.network, &group).await,
+        Job::RemoteLeases(_) => jobs::check_remote(&owners.network, &owners.level, &owners.metrics, &group, &remotes).await,
     };
     if let Err(error) = result {
         tracing::debug!(partition = %group.partition(), ?job, %error, "an expiry job has failed; it will be retried");

@@ -9,10 +9,11 @@ use kontiki_types::lease::{EndStep, LeaseId, LeaseRef};
 use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_CALL_MAX, LEASE_KEYS_MAX, LOCK_PATIENCE_MS};
 use kontiki_types::reshape::ReshapeStep;
 use kontiki_types::txn::{Spans, StepReply};
-use kontiki_types::{Bytes, CallError, KeyRange, Level, Reply, Version};
+use kontiki_types::{Bytes, CallError, ClusterLevel, KeyRange, Level, Reply, Version};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::state::this_node::ThisNode;
+use crate::state::metrics::Metrics;
+use crate::state::{Disk, Network};
 
 /// The timeout of one Raft proposal, or of one request to another partition.
 const STEP_WITHIN: Duration = Duration::from_secs(3);
@@ -94,8 +95,8 @@ pub(super) async fn record(group: &Group) -> Result<(), CallError> {
 }
 
 /// Compares a follower's lease clock with the leader's, so that neither of them extends leases by running behind.
-pub(super) async fn compare(this: &ThisNode, group: &Group) -> Result<(), CallError> {
-    let client = this.network.client(STEP_WITHIN)?;
+pub(super) async fn compare(network: &Network, group: &Group) -> Result<(), CallError> {
+    let client = network.client(STEP_WITHIN)?;
     if let Some(leader) = group.leader() {
         client.suggest_leader(group.partition(), leader);
     }
@@ -129,7 +130,7 @@ fn fitting(table: &Table, leases: impl Iterator<Item = LeaseId>) -> (Vec<LeaseId
 }
 
 /// Removes all leases and keys that have expired.
-pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+pub(super) async fn expire(metrics: &Metrics, group: &Group) -> Result<(), CallError> {
     let mut deleter = Deleter::default();
     while let Some(now_ms) = group.turn_led_time() {
         let (leases, keys, earliest, is_full) = {
@@ -152,7 +153,7 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
         let asked_for_keys = !keys.is_empty();
         let (leases, keys) = deleter.delete(group, &EndStep::Expire { leases, keys }).await?;
         let late = earliest.filter(|_| leases > 0).map(|(deadline, _)| Duration::from_millis(now_ms - deadline));
-        this.metrics.leases.expired(leases, keys, late);
+        metrics.leases.expired(leases, keys, late);
 
         // If the log entry was not full, whatever is left was renewed or is locked by a transaction. Leave it to the next tick,
         // unless the claim on locked keys must be kept.
@@ -165,15 +166,15 @@ pub(super) async fn expire(this: &ThisNode, group: &Group) -> Result<(), CallErr
 }
 
 /// Loads into memory the keys whose TTL expires soon.
-pub(super) async fn preload(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+pub(super) async fn preload(disk: &Disk, group: &Group) -> Result<(), CallError> {
     let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
     group.reader().ends().lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
     sleep(APPLIED_WITHIN).await;
-    walk(this, group).await
+    walk(disk, group).await
 }
 
 /// Records the lease clock of a partition that takes no more writes, and removes what has expired.
-pub(super) async fn finish(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+pub(super) async fn finish(disk: &Disk, metrics: &Metrics, group: &Group) -> Result<(), CallError> {
     let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
     let expiry = group.reader().ends();
     let recorded_ms = expiry.lock().led_ms();
@@ -186,18 +187,18 @@ pub(super) async fn finish(this: &ThisNode, group: &Group) -> Result<(), CallErr
     let is_search_due = now_ms / SEARCH_EVERY_MS > recorded_ms / SEARCH_EVERY_MS || !expiry.lock().has_deadlines();
     if is_search_due && expiry.lock().needs_walk(u64::MAX) {
         expiry.lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
-        walk(this, group).await?;
+        walk(disk, group).await?;
     }
-    expire(this, group).await
+    expire(metrics, group).await
 }
 
 /// Reads the deadlines that the set of keys that expire soon may lack.
-async fn walk(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+async fn walk(disk: &Disk, group: &Group) -> Result<(), CallError> {
     let expiry = group.reader().ends();
     let mut from = Some(Bytes::new());
     while let Some(key) = from {
         let reader = group.reader().clone();
-        let page = this.disk.blocking(move || reader.walk_timed(&key)).await.map_err(CallError::from).and_then(|page| page);
+        let page = disk.blocking(move || reader.walk_timed(&key)).await.map_err(CallError::from).and_then(|page| page);
         from = page.inspect_err(|_| expiry.lock().forget_soon())?;
     }
     Ok(())
@@ -205,21 +206,27 @@ async fn walk(this: &ThisNode, group: &Group) -> Result<(), CallError> {
 
 /// Deletes the keys attached to those `remotes` (leases stored in another partition) that have expired or been
 /// revoked. The keys stay as long as that partition does not respond.
-pub(super) async fn check_remote(this: &ThisNode, group: &Group, remotes: &[LeaseRef]) -> Result<(), CallError> {
+pub(super) async fn check_remote(
+    network: &Network,
+    level: &ClusterLevel,
+    metrics: &Metrics,
+    group: &Group,
+    remotes: &[LeaseRef],
+) -> Result<(), CallError> {
     let asked_at = group.reader().clock();
-    let client = this.network.client(STEP_WITHIN)?;
+    let client = network.client(STEP_WITHIN)?;
     let ttls = client.renew_leases(remotes, true).await.map_err(|error| CallError::unavailable(error.message()))?;
     let mut gone: Vec<_> = remotes.iter().zip(ttls).filter(|(_, ttl_ms)| *ttl_ms == 0).map(|(remote, _)| remote.id).collect();
     while !gone.is_empty() {
         let (leases, _) = fitting(&group.reader().ends().lock(), gone.iter().copied());
         gone.drain(..leases.len());
         let deleted = delete_remote(group, EndStep::Gone { leases, asked_at }).await?;
-        this.metrics.leases.followed(deleted);
+        metrics.leases.followed(deleted);
     }
-    if this.level.allows(Level::CATCH_UP) {
+    if level.allows(Level::CATCH_UP) {
         let longest = remotes.iter().map(|remote| remote.at.len()).max().unwrap_or(0);
         for some in remotes.chunks((ENTRY_BYTES_MAX / longest.max(1)).clamp(1, LEASE_CALL_MAX)) {
-            delete_superseded(this, group, some, asked_at).await?;
+            delete_superseded(network, metrics, group, some, asked_at).await?;
         }
     }
     Ok(())
@@ -228,8 +235,14 @@ pub(super) async fn check_remote(this: &ThisNode, group: &Group, remotes: &[Leas
 /// Deletes keys that were written before their lease was granted, because they belong to an earlier lease with the same id. All
 /// `remotes` (remote leases) are stored in the same partition. Any replica of that partition may report their grant versions,
 /// because a stale version only causes fewer keys to be deleted.
-async fn delete_superseded(this: &ThisNode, group: &Group, remotes: &[LeaseRef], asked_at: Version) -> Result<(), CallError> {
-    let client = this.network.client(STEP_WITHIN)?;
+async fn delete_superseded(
+    network: &Network,
+    metrics: &Metrics,
+    group: &Group,
+    remotes: &[LeaseRef],
+    asked_at: Version,
+) -> Result<(), CallError> {
+    let client = network.client(STEP_WITHIN)?;
     let Some(home) = remotes.first().and_then(|first| Some(client.map().lookup(&first.at)?.id)) else { return Ok(()) };
     let leases = remotes.iter().map(|remote| (remote.id, remote.at.clone())).collect();
     let versions = match client.reshape_step(home, None, ReshapeStep::GrantVersions { leases }).await? {
@@ -257,7 +270,7 @@ async fn delete_superseded(this: &ThisNode, group: &Group, remotes: &[LeaseRef],
         let count = fitting(&group.reader().ends().lock(), superseded.iter().map(|(lease, _)| *lease)).0.len();
         let leases = superseded.drain(..count).collect();
         let deleted = delete_remote(group, EndStep::Superseded { leases }).await?;
-        this.metrics.leases.followed(deleted);
+        metrics.leases.followed(deleted);
     }
     Ok(())
 }

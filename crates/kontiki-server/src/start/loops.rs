@@ -24,13 +24,13 @@ use crate::cluster::placement::readiness::Readiness;
 use crate::cluster::placement::{driver, measure};
 use crate::cluster::replicas::{checks, disk_recovery, disk_space, membership, progress, reconcile, unfit};
 use crate::cluster::system::audit;
-use crate::leases::expiry_loop;
+use crate::leases::expiry_loop::{self, Expiry};
 use crate::local::Local;
 use crate::start::site::{Member, Settings};
 use crate::start::watchdog;
 use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
-use crate::txn::resolver;
+use crate::txn::resolver::{self, Resolver};
 
 /// Builds a loop's struct from clones of the owners that have the names of its fields.
 macro_rules! owners {
@@ -144,7 +144,7 @@ impl Loops<'_> {
     pub(super) fn of_the_cluster(&self, opens_system: bool) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, .. } = *self;
         let options = &settings.options;
-        let Parts { own, standing, map, network, replicas, access, problems, loops, aborting, .. } = &**this;
+        let Parts { own, standing, map, network, replicas, access, problems, loops, stopping, aborting, .. } = &**this;
         let local = Arc::new(Local::new(this.clone()));
         let dirs = &settings.env.data_dirs;
         let spreads_leaders = settings.more.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());
@@ -160,6 +160,8 @@ impl Loops<'_> {
         };
         let fetcher = owners!(this, Fetcher { own, map, network, peers, problems });
         let readiness = owners!(this, Readiness { own, map, network, replicas, system });
+        let resolver = owners!(this, Resolver { replicas, network, transactions, metrics });
+        let expiry = owners!(this, Expiry { map, network, disk, level, metrics });
 
         vec![
             loops.spawn("creating the cluster", bootstrap::run(this.clone(), member.dir.clone(), plan, opens_system)),
@@ -181,8 +183,8 @@ impl Loops<'_> {
             self.spawn("listing problems for the metrics", problems.clone().survey_for_scrapes(network.clone())),
             self.spawn("replacing unfit replicas", unfit::run(this.clone())),
             self.spawn("detecting stalled writes", progress::run(replicas.clone(), problems.clone())),
-            loops.spawn("resolving abandoned transactions", resolver::run(this.clone())),
-            loops.spawn("expiring leases and keys", expiry_loop::run(this.clone())),
+            loops.spawn("resolving abandoned transactions", resolver::run(resolver, stopping.clone())),
+            loops.spawn("expiring leases and keys", expiry_loop::run(expiry, replicas.clone(), stopping.clone())),
             self.spawn("finding moved members", address_discovery::run(fetcher, address_discovery::configured_addrs(options))),
             loops.spawn(
                 "placement",

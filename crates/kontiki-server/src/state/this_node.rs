@@ -58,7 +58,7 @@ pub(crate) struct Parts {
     pub feeds: Feeds,
     pub meters: Meters,
     pub usage: UsageBook,
-    pub transactions: Transactions,
+    pub transactions: Arc<Transactions>,
     pub leaders: Leaders,
     pub repartitioning: Repartitioning,
 

@@ -254,7 +254,7 @@ impl Coordinator {
                         self.resolve(decision, &ranges).await;
                         if self.queued.is_some() {
                             self.wait_for_turn().await?;
-                        } else if let Ok(steps) = Steps::of(&this, self.within) {
+                        } else if let Ok(steps) = Steps::of(&this.replicas, &this.network, self.within) {
                             contention
                                 .wait(
                                     &steps.client,
@@ -330,7 +330,7 @@ impl Coordinator {
 
     /// Runs one attempt. After an error, the attempt's outcome is unknown, and any locks are left to the transaction resolvers.
     async fn attempt(&mut self) -> Result<Ended, CallError> {
-        let steps = Steps::of(&self.this, self.within + LOCK_TIMEOUT)?;
+        let steps = Steps::of(&self.this.replicas, &self.this.network, self.within + LOCK_TIMEOUT)?;
         let checks_leases = self.this.level.allows(Level::HARDENING);
         let is_page = self.txn.deletes_a_page() && self.this.level.allows(Level::CATCH_UP);
 
@@ -454,12 +454,13 @@ impl Coordinator {
     }
 
     async fn prepare_part(&self, to: &Descriptor, step: TxnStep, waits: bool, within: Duration) -> Result<StepReply, CallError> {
-        Steps::of(&self.this, within)?.send(to.route(), &step, waits).await
+        Steps::of(&self.this.replicas, &self.this.network, within)?.send(to.route(), &step, waits).await
     }
 
     /// Resolves the attempt on its participants. Failures are left to the transaction resolvers.
     async fn resolve(&self, decision: Option<Decision>, ranges: &[KeyRange]) {
-        let Ok(steps) = Steps::of(&self.this, self.this.network.allow(LOCK_TIMEOUT, 2)) else { return };
+        let within = self.this.network.allow(LOCK_TIMEOUT, 2);
+        let Ok(steps) = Steps::of(&self.this.replicas, &self.this.network, within) else { return };
         if steps.resolve(self.id, decision, ranges).await.is_ok() && decision.is_some() {
             self.this.transactions.resolved.lock().insert(self.id);
         }
