@@ -16,7 +16,7 @@ impl Local {
             CheckCall::Span(route, from) => {
                 self.authorize("Diagnostics/CheckSpan", Need::Admin)?;
                 // Concurrent checks of one partition would interrupt each other.
-                let _one_at_a_time = self.this.requested_check.lock().await;
+                let _one_at_a_time = self.this.replicas.requested_check.lock().await;
                 let group = self.group(route).await?;
                 let span = span::check(&self.this, &group, from, Pace::on_request(timeout)).await;
                 self.of_whole(&group, route, span).map(CheckReply::Span)

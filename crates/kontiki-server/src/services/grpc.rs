@@ -56,7 +56,8 @@ static TIMEOUT_HEADER: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The services, ready to be served.
 pub(crate) struct Services {
     gate: Gate,
-    health: HealthReporter,
+    /// The handle for reporting the services' health.
+    pub health: HealthReporter,
     http2: Http2,
 }
 
@@ -125,11 +126,6 @@ impl Services {
 
         let http2 = this.buffers.as_ref().map_or(Http2::NODE, |buffers| Http2::NODE.within(buffers.window_bytes));
         Ok(Self { gate: Gate::new(this, routes), health, http2 })
-    }
-
-    /// Returns the handle for reporting the services' health.
-    pub(crate) fn health(&self) -> HealthReporter {
-        self.health.clone()
     }
 
     /// Serves until `stopped` is cancelled, and then until the calls in flight have finished or the connections are closed.

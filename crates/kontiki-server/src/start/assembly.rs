@@ -122,7 +122,7 @@ async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender
         }
     }
     if let Some(shares) = shares {
-        ground.engine().cache_budget().set_bytes_max(shares.row_cache_bytes);
+        ground.groups.engine().cache_budget().set_bytes_max(shares.row_cache_bytes);
         ground.groups.limit_log_cache(shares.log_cache_bytes);
         ground.groups.limit_range_memory(shares.range_bytes);
     }
@@ -148,6 +148,8 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         is_new: !member.had_log,
         zone: options.zone.clone(),
         lineage: member.lineage.clone(),
+        version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
+        at: Instant::now(),
     };
     let own =
         Arc::new(OwnIdentity::new(member.identity.clone(), start, member.level.clone(), links.map.clone(), replicas.clone()));
@@ -157,7 +159,6 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         Standing::new(own.clone(), links.map.clone(), replicas.clone(), system.clone(), loops.clone(), ports.stopping.clone());
     let parts = Parts {
         node: member.identity.node,
-        version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
         level: member.level.clone(),
         disk,
         replicas,
@@ -178,7 +179,6 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         slow_calls: SlowCalls::new(more.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
         stopping: ports.stopping.clone(),
         aborting: ports.aborting.clone(),
-        started: Instant::now(),
         loops,
         leaders: Default::default(),
         transactions: Default::default(),
@@ -187,7 +187,6 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         usage: Default::default(),
         fitness: Default::default(),
         problems: Arc::new(Problems::new(member.identity.node)),
-        requested_check: Default::default(),
     };
 
     (Arc::new(parts), audit_rows)
@@ -250,10 +249,9 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
 impl Assembled {
     /// Takes over the duty to stop everything, and returns the sockets that are not served yet.
     fn new(this: ThisNode, clients: Clients, ports: Ports, ground: Ground, own: Option<&OwnRuntime>) -> (Self, Sockets) {
-        let Ports { sockets, probes, http, aborting, until_it_runs, .. } = ports;
+        let Ports { sockets, probes, http, until_it_runs, .. } = ports;
         let ended = CancellationToken::new();
-        let mut running =
-            Running::new(this.clone(), aborting, ground, (ended.clone().drop_guard(), own.map(|own| own.users.token())));
+        let mut running = Running::new(this.clone(), ground, (ended.clone().drop_guard(), own.map(|own| own.users.token())));
         until_it_runs.into_iter().for_each(|guard| drop(guard.disarm()));
         let (serving, http_addr) = http.unzip();
         running.tasks.extend(serving);
@@ -289,8 +287,10 @@ impl Assembled {
             let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting.clone());
             this.problems.monitor_port(incoming.limit.clone());
             self.run([
-                this.loops
-                    .spawn("reporting health over gRPC", grpc::report_health(this.clone(), services.health(), HEALTH_EVERY)),
+                this.loops.spawn(
+                    "reporting health over gRPC",
+                    grpc::report_health(this.clone(), services.health.clone(), HEALTH_EVERY),
+                ),
                 this.loops.spawn_vital("serving gRPC", services.serve(incoming, this.stopping.clone())),
             ]);
         }

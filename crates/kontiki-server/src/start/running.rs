@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::base::counted_exec::CountedExec;
@@ -53,8 +53,6 @@ pub(crate) struct Running {
     this: ThisNode,
     /// Loops and services.
     pub(crate) tasks: Vec<JoinHandle<()>>,
-    /// Cancelling this token closes the connections and aborts any remaining work.
-    aborting: CancellationToken,
     ground: Ground,
     /// The node's runtime. The handle is kept because the node may be dropped outside the runtime.
     runtime: Handle,
@@ -192,11 +190,6 @@ impl Ground {
             tracing::warn!("the disk does not answer; the data directory is released when it does");
         }
     }
-
-    /// Returns the storage engine below the replicas.
-    pub(crate) fn engine(&self) -> Arc<dyn Engine> {
-        self.engine.0.clone()
-    }
 }
 
 /// Like [`NodeId::staggered`], for a `usize`.
@@ -257,7 +250,6 @@ fn release(this: &ThisNode) {
 /// get an error immediately, and keep no files open.
 struct Unstopped {
     this: ThisNode,
-    aborting: CancellationToken,
 }
 
 impl Unstopped {
@@ -271,7 +263,7 @@ impl Drop for Unstopped {
     fn drop(&mut self) {
         if !self.this.stopping.is_cancelled() {
             refuse_new_work(&self.this);
-            self.aborting.cancel();
+            self.this.aborting.cancel();
             release(&self.this);
         }
     }
@@ -283,9 +275,9 @@ fn refuse_new_work(this: &ThisNode) {
 }
 
 impl Running {
-    pub(crate) fn new(this: ThisNode, aborting: CancellationToken, ground: Ground, alive: Alive) -> Self {
-        let tasks = vec![tokio::spawn(Unstopped { this: this.clone(), aborting: aborting.clone() }.stay())];
-        Self { this, tasks, aborting, ground, runtime: Handle::current(), alive }
+    pub(crate) fn new(this: ThisNode, ground: Ground, alive: Alive) -> Self {
+        let tasks = vec![tokio::spawn(Unstopped { this: this.clone() }.stay())];
+        Self { this, tasks, ground, runtime: Handle::current(), alive }
     }
 
     /// Stops the node gracefully. Runs to completion even if the caller stops waiting.
@@ -311,7 +303,7 @@ impl Running {
     /// Stops the node immediately, in the background. The handle completes when the directory has been released.
     pub(crate) fn abandon(self) -> JoinHandle<()> {
         refuse_new_work(&self.this);
-        self.aborting.cancel();
+        self.this.aborting.cancel();
         let leaving = ending::begin();
         self.runtime.clone().spawn(async move {
             self.end().await;
@@ -336,8 +328,8 @@ impl Running {
 
     /// Stops all tasks, aborting them if necessary, and releases the data directory.
     async fn end(self) {
-        let Self { this, tasks, aborting, ground, runtime: _, alive } = self;
-        aborting.cancel();
+        let Self { this, tasks, ground, runtime: _, alive } = self;
+        this.aborting.cancel();
         let deadline = Instant::now() + END_TIMEOUT;
         for mut task in tasks {
             if timeout_at(deadline, &mut task).await.is_err() {

@@ -10,6 +10,7 @@ use kontiki_storage::machine::Machine;
 use kontiki_types::{
     ClusterId, ClusterLevel, Incarnation, Level, Lineage, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, Reject,
 };
+use tokio::time::Instant;
 
 use crate::directory::cluster_ids::is_derived;
 use crate::directory::identity::Identity;
@@ -27,6 +28,9 @@ pub(crate) struct Start {
     pub zone: String,
     /// The node's current incarnation (start), and the earlier starts that led to it.
     pub lineage: Lineage,
+    /// The version of the program.
+    pub version: &'static str,
+    pub at: Instant,
 }
 
 /// The identity of the running node.

@@ -21,12 +21,14 @@ pub(crate) struct Replicas {
     broken: Mutex<BTreeMap<PartitionId, String>>,
     /// A leader counts as confirmed if a quorum has confirmed its leadership within this time.
     pub led_within: Duration,
+    /// Held during a replica check that a caller has requested.
+    pub requested_check: tokio::sync::Mutex<()>,
 }
 
 impl Replicas {
     pub(crate) fn new(groups: Arc<Groups>, led_within: Duration) -> Self {
         let node = groups.node();
-        Self { node, groups: Some(groups).into(), broken: Mutex::default(), led_within }
+        Self { node, groups: Some(groups).into(), broken: Mutex::default(), led_within, requested_check: Default::default() }
     }
 
     /// The replicas, until the node has stopped.

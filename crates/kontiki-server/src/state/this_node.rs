@@ -7,7 +7,6 @@ use std::sync::Arc;
 use kontiki_raft::Loops;
 use kontiki_types::{ClusterLevel, NodeId};
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::state::admission::Admission;
@@ -32,8 +31,6 @@ pub(crate) type ThisNode = Arc<Parts>;
 pub(crate) struct Parts {
     // What is fixed at the start.
     pub node: NodeId,
-    pub version: &'static str,
-    pub started: Instant,
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
 
     // The owners. `authorizer` and `fitness` are held inline, because every get or put reads them.
@@ -71,10 +68,8 @@ pub(crate) struct Parts {
     pub audit: mpsc::Sender<(String, String)>,
     /// Set when the node begins to stop and accepts no new work.
     pub stopping: CancellationToken,
-    /// Set when the stopping node aborts its remaining work.
+    /// Set when the stopping node closes its connections and aborts its remaining work.
     pub aborting: CancellationToken,
-    /// Held during a replica check that a caller has requested.
-    pub requested_check: tokio::sync::Mutex<()>,
 }
 
 impl Parts {

@@ -36,8 +36,6 @@ pub(crate) struct UsageBook {
     pub(crate) count: Notify,
     /// Notifies the waiting calls after each such round.
     pub(crate) counted: Notify,
-    /// The usage of the namespaces with quotas.
-    pub(crate) heard: Reports,
     /// The exact sizes of the namespaces that may have reached their byte quota.
     pub(crate) heard_counts: Reports,
     /// When the last measurement of the namespaces at their byte quota began, and when the next may begin. Locked during a

@@ -82,12 +82,13 @@ fn sum<'a>(parts: impl IntoIterator<Item = &'a Usages>) -> Usages {
 
 /// Keeps the usage figures for quota enforcement up to date. Never returns.
 pub(super) async fn exchange(this: &ThisNode, tick: Duration) {
+    let heard = Reports::default();
     let mut ticked = Instant::now();
     loop {
         sleep(tick).await;
         this.access.tenants.tick(std::mem::replace(&mut ticked, Instant::now()).elapsed(), &sizes::led(this));
         if this.access.policy().namespaces().all().any(|namespace| namespace.quotas.has_limit()) {
-            let (total, nodes) = poll(this, Vec::new(), &this.usage.heard).await;
+            let (total, nodes) = poll(this, Vec::new(), &heard).await;
             this.access.tenants.hear(&total, nodes);
         }
         poll_counts(this).await;

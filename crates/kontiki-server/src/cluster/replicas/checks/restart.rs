@@ -97,7 +97,7 @@ fn all_voters_respond(this: &ThisNode, group: &Group) -> bool {
 /// Starts an urgent round, or checks its next span.
 async fn step(this: &ThisNode, group: &Group, starts: bool) -> Result<(), CallError> {
     // Concurrent checks of one partition would interrupt each other.
-    let _one_at_a_time = this.requested_check.lock().await;
+    let _one_at_a_time = this.replicas.requested_check.lock().await;
     if starts {
         let epoch = group.descriptor().epoch;
         let mut state = group.begin_check().await?;
