@@ -268,7 +268,7 @@ impl<'a> Repartitioner<'a> {
 
     /// Writes new descriptors into the map immediately. If that fails, the placement driver writes them in its next round.
     async fn record(&self, descriptors: &[Descriptor]) -> Result<(), CallError> {
-        map_update::copy(self.this, self.system, &Vec::from_iter(descriptors)).await.map(drop)
+        map_update::copy(&self.this.system, self.system, &Vec::from_iter(descriptors)).await.map(drop)
     }
 }
 

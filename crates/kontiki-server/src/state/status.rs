@@ -9,6 +9,7 @@ use kontiki_raft::{Group, Groups};
 use kontiki_types::NodeId;
 
 pub(crate) use self::problems::{commands_to_set_replicas, own_problems};
+use crate::state::KnownPeers;
 use crate::state::metrics::{Form, HealthMetrics};
 use crate::state::peers::REQUEST_TIMEOUT;
 use crate::state::redundancy::Observed;
@@ -32,7 +33,7 @@ pub(crate) fn now(this: &ThisNode) -> NodeStatus {
         data_bytes,
         fault: this.standing.fault_or_hang(),
         fsync_us: groups.map_or(0, |groups| groups.log_stats().fsync_us),
-        round_trips_us: round_trips_us(this),
+        round_trips_us: round_trips_us(&this.peers),
         known_level: this.level.known(),
         cluster_level: this.level.now(),
         earlier_starts: this.own.earlier_starts(),
@@ -43,9 +44,9 @@ pub(crate) fn now(this: &ThisNode) -> NodeStatus {
 
 /// Returns the average round trips. A link whose probes fail counts like one that loses its pings, so that placement drivers
 /// of every release keep leaders away from it.
-fn round_trips_us(this: &ThisNode) -> BTreeMap<NodeId, u64> {
-    let mut trips = this.peers.round_trips_us();
-    let defective = this.peers.defective();
+fn round_trips_us(peers: &KnownPeers) -> BTreeMap<NodeId, u64> {
+    let mut trips = peers.round_trips_us();
+    let defective = peers.defective();
     for (_, took_us) in trips.iter_mut().filter(|(peer, _)| defective.contains(peer)) {
         *took_us = REQUEST_TIMEOUT.as_micros() as u64;
     }

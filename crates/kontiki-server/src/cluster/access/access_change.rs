@@ -17,7 +17,8 @@ use kontiki_types::access::{AccessChange, Fingerprint, Grant, Mode, Need, Policy
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
-    Bytes, CallError, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, Op, PartitionMap, Reject, encoding,
+    Bytes, CallError, ClusterLevel, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, Op, PartitionMap, Reject,
+    encoding,
 };
 use serde::Serialize;
 
@@ -30,6 +31,7 @@ use crate::cluster::system::survey::Statuses;
 use crate::cluster::system::system_write::{newest, write, write_if};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
+use crate::state::{Access, Disk};
 
 /// The number of recent changes that are remembered to detect retries. It is more than the number of changes expected between a
 /// caller's first attempt and its retry.
@@ -155,16 +157,16 @@ async fn change_namespace_if(
             }
             next.pass_on(before.id, id);
         } else if is_pinned(before.id) && !before.is_reserved() && this.level.allows(Level::HARDENING) {
-            next.note_freed_names(this, &system, before).await?;
+            next.note_freed_names(&this.disk, &system, before).await?;
         }
     }
     next.write(this, origin, &system, &policy).await
 }
 
 /// Returns the former names of pinned (etcd-compatible) namespaces.
-pub(crate) async fn former_pinned_names(this: &ThisNode, system: &Group) -> Result<Vec<String>, CallError> {
+pub(crate) async fn former_pinned_names(disk: &Disk, system: &Group) -> Result<Vec<String>, CallError> {
     let reader = system.reader().clone();
-    Ok(this.disk.blocking(move || read_former_pinned_names(&reader)).await??)
+    Ok(disk.blocking(move || read_former_pinned_names(&reader)).await??)
 }
 
 fn hash_of(change: &impl Serialize) -> u64 {
@@ -213,11 +215,11 @@ impl Next {
 
     /// Records the names that a pinned namespace loses in this change, for [`NamespaceChange::PinOnce`]. `before` is the
     /// namespace before the change.
-    async fn note_freed_names(&mut self, this: &ThisNode, system: &Group, before: &Namespace) -> Result<(), CallError> {
+    async fn note_freed_names(&mut self, disk: &Disk, system: &Group, before: &Namespace) -> Result<(), CallError> {
         let all = before.aliases.iter().chain([&before.name]);
         let freed: Vec<String> = all.filter(|name| self.table.named(name).is_none()).cloned().collect();
         if !freed.is_empty() {
-            let mut names = former_pinned_names(this, system).await?;
+            let mut names = former_pinned_names(disk, system).await?;
             names.retain(|name| !freed.contains(name));
             names.extend(freed);
             self.ops.push(put_former_pinned_names(&names));
@@ -279,13 +281,13 @@ pub(crate) async fn revoke_keys(this: &ThisNode, keys: &BTreeMap<Fingerprint, No
 }
 
 /// Registers the public keys of the members' certificate files, so that removing a node can revoke its key.
-pub(crate) async fn register_keys(this: &ThisNode, system: &Group, statuses: &Statuses) {
+pub(crate) async fn register_keys(access: &Access, level: &ClusterLevel, system: &Group, statuses: &Statuses) {
     let used = statuses.iter().filter_map(|(node, status)| Some((node.id, status.as_ref().ok()?.access.certificate_key?)));
     let used: Vec<_> = used.collect();
-    if used.is_empty() || !this.level.allows(Level::ACCESS) {
+    if used.is_empty() || !level.allows(Level::ACCESS) {
         return;
     }
-    let before = this.access.policy().rules().head.clone();
+    let before = access.policy().rules().head.clone();
     let mut head = before.clone();
     used.into_iter().for_each(|(node, key)| head.bind(node, key));
 

@@ -47,7 +47,8 @@ pub(crate) fn hear(access: &Access, answer: &v1::PingResponse, since: Instant) {
 
 /// Runs until the node stops. `exposed` is the node's address, if other machines can reach it.
 pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>, exposed: Option<String>) {
-    tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), log_mode(&this, exposed), warn(&this));
+    let access = &this.access;
+    tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), log_mode(access, exposed), warn(access, this.node));
 }
 
 /// Reloads the rules when the system partition changes. `reconcile` does so too, but may be blocked on a disk.
@@ -123,13 +124,13 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
     }
 }
 
-async fn log_mode(this: &ThisNode, exposed: Option<String>) {
-    let mut adopted = this.access.adopted.subscribe();
+async fn log_mode(access: &Access, exposed: Option<String>) {
+    let mut adopted = access.adopted.subscribe();
     let mut logged = None;
     loop {
-        let is_closed = this.access.is_closed();
-        let is_protected = this.access.is_protected();
-        let remedy = if this.access.guard.is_some() { "" } else { "give all nodes a secret or certificates, then " };
+        let is_closed = access.is_closed();
+        let is_protected = access.is_protected();
+        let remedy = if access.guard.is_some() { "" } else { "give all nodes a secret or certificates, then " };
         match &exposed {
             _ if logged == Some((is_closed, is_protected)) => {}
             _ if is_closed => tracing::info!("the node is closed: callers need a key"),
@@ -140,7 +141,7 @@ async fn log_mode(this: &ThisNode, exposed: Option<String>) {
                 addr,
                 "the node is open to the network: every caller may do everything; {remedy}run `kontiki access close`"
             ),
-            None if this.access.guard.is_some() => {
+            None if access.guard.is_some() => {
                 tracing::warn!("the node speaks TLS, but is open until `kontiki access close`")
             }
             None => tracing::info!("the node is open: it has no secret or certificates, and every caller may do everything"),
@@ -155,12 +156,12 @@ async fn log_mode(this: &ThisNode, exposed: Option<String>) {
 
 /// Logs each new warning from the TLS layer. The text of a certificate expiry warning changes daily, and hourly shortly before
 /// the expiry.
-async fn warn(this: &ThisNode) {
+async fn warn(access: &Access, node: NodeId) {
     let mut logged = None;
-    while this.access.guard.is_some() {
-        let warning = this.access.own().warning;
+    while access.guard.is_some() {
+        let warning = access.own().warning;
         if let Some(warning) = warning.as_ref().filter(|_| warning != logged) {
-            tracing::warn!(node = %this.node, "{warning}");
+            tracing::warn!(%node, "{warning}");
         }
         logged = warning;
         sleep(POLL_EVERY).await;

@@ -32,6 +32,7 @@ use crate::cluster::identity::belonging::{self, Answer, Applicant, Decision, Hol
 use crate::cluster::identity::restored;
 use crate::directory::cluster_ids::{is_derived, may_be_same, unique};
 use crate::directory::identity::Identity;
+use crate::state::Network;
 use crate::state::this_node::ThisNode;
 
 /// Members that do not respond for this long are assumed not to have started yet. A member that still has the cluster's data may
@@ -65,12 +66,12 @@ pub(crate) async fn is_to_begin(
         members: members.to_vec(),
         voters: voters.to_vec(),
         is_list_plain,
-        has_seen_cluster: !others.is_empty() && restored::was_seen(this, dir.clone()).await,
+        has_seen_cluster: !others.is_empty() && restored::was_seen(&this.disk, dir.clone()).await,
         ..Applicant::default()
     };
 
     let (report_sender, mut report_receiver) = mpsc::channel(others.len().max(1));
-    let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(this, other, &report_sender)).collect();
+    let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(&this.network, other, &report_sender)).collect();
     let first_voter = voters.iter().min().copied();
     let mut founding = Founding { this, dir, first_voter, answers: Vec::new(), peers: BTreeMap::new(), keeps_derived_id: false };
     let mut map = this.map.subscribe();
@@ -203,10 +204,10 @@ impl Founding<'_> {
 }
 
 /// Polls one member, and sends its responses to `report_sender`.
-async fn ask(this: &ThisNode, (id, addr): &(NodeId, String), report_sender: &mpsc::Sender<MemberReport>) -> Infallible {
+async fn ask(network: &Network, (id, addr): &(NodeId, String), report_sender: &mpsc::Sender<MemberReport>) -> Infallible {
     // The member may start at any moment, so no request may be delayed by the circuit breaker.
     let options = ClientOptions { breaker_failures: u32::MAX, ..ClientOptions::default() };
-    let member = remote(&this.network.dial, addr, None, &options).ok();
+    let member = remote(&network.dial, addr, None, &options).ok();
     loop {
         if let Some(member) = &member
             && let Some((status, map)) = belonging::ask(member, REQUEST_TIMEOUT).await

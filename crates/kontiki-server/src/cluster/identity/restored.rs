@@ -27,8 +27,8 @@ use crate::base::small_file::{self, io_error};
 use crate::cluster::identity::belonging::{Applicant, Decision, Holding, Stage, ask_all, decide};
 use crate::cluster::system::audit;
 use crate::cluster::system::system_write::{leading, node_is, put_node};
-use crate::state::Cause;
 use crate::state::this_node::ThisNode;
+use crate::state::{Cause, Disk};
 
 /// The timeout of a request to a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,8 +53,8 @@ pub(crate) fn note_seen(dir: &dyn DataDir) -> Result<(), Error> {
 
 /// Returns whether [`note_seen`] was called for this directory. If the directory cannot be read, it returns `true` to be
 /// safe.
-pub(crate) async fn was_seen(this: &ThisNode, dir: Arc<dyn DataDir>) -> bool {
-    let names = this.disk.blocking(move || dir.entries()).await;
+pub(crate) async fn was_seen(disk: &Disk, dir: Arc<dyn DataDir>) -> bool {
+    let names = disk.blocking(move || dir.entries()).await;
     !matches!(names, Ok(Ok(names)) if names.iter().all(|name| name != SAW_CLUSTER_FILE))
 }
 
@@ -104,7 +104,7 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
         return Ok(());
     }
 
-    let system = leading(this, PartitionId::SYSTEM)?;
+    let system = leading(&this.replicas, PartitionId::SYSTEM)?;
     let reserved = reserved(members, own, this.node);
     let absent = reserved.iter().map(|node| node.id).chain([map.next_node()]);
     let conditions = absent.map(|id| Condition::Absent { key: system::node_key(id) }).chain([node_is(seen)]).collect();

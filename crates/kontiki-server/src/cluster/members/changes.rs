@@ -23,19 +23,20 @@ use crate::cluster::system::survey::{is_empty, led, newest_descriptors, stopped,
 use crate::cluster::system::system_write::{leading, node_is, put_node, write};
 use crate::cluster::system::{audit, system_write};
 use crate::directory::cluster_ids::began_alone;
-use crate::state::status;
+use crate::state::leaders::Leaders;
 use crate::state::this_node::ThisNode;
+use crate::state::{Access, MapCopy, Network, status};
 
 /// The timeout of a liveness probe. It is shorter than a caller's timeout for one attempt.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Executes one change for `user`. This node must lead the partition that the change concerns.
 pub(crate) async fn change_cluster(this: &ThisNode, user: &str, asked: ClusterChange) -> Result<Option<Joined>, CallError> {
-    let group = leading(this, asked.partition())?;
+    let group = leading(&this.replicas, asked.partition())?;
     match asked {
         ClusterChange::Join(join) => take_in(this, &group, user, join).await.map(Some),
         ClusterChange::Replicas { partition: _, conf, add, remove } => {
-            change_replicas(this, &group, conf, &add, &remove).await.map(|()| None)
+            change_replicas(&this.map, &group, conf, &add, &remove).await.map(|()| None)
         }
         ClusterChange::Decommission(node) => decommission(this, &group, user, node).await.map(|()| None),
         ClusterChange::Remove { node, force } => remove(this, &group, user, node, force).await.map(|()| None),
@@ -159,12 +160,12 @@ fn check_ids(known: &PartitionMap) -> Result<(), Reject> {
 /// Frees the place of a member that is silent and holds no replicas, such as a crashed instance of a bad release. It chooses the
 /// one that has run the least, and readmits it in case it does return. Returns `false` if there is no such member.
 async fn evict(this: &ThisNode, system: &Group, known: &PartitionMap) -> Result<bool, CallError> {
-    let seen = view(this, known.clone())?;
+    let seen = view(&this.leaders, known.clone())?;
     let Now { view, answer } = now(this, seen.clone()).await;
     let is_silent = |node| !seen.alive.contains(&node) && !answer.contains(&node);
     let unused = known.nodes.iter().filter(|info| info.state.is_member() && is_silent(info.id) && is_empty(&view.map, info.id));
     let Some(old) = unused.min_by_key(|info| info.incarnation.starts) else { return Ok(false) };
-    can_remove(&view, old.id, false).map_err(|refusal| refused(this, &view, &refusal))?;
+    can_remove(&view, old.id, false).map_err(|refusal| refused(&this.access, &view, &refusal))?;
 
     let mut ops = vec![put_node(&NodeInfo { state: NodeState::Gone, ..old.clone() })];
     if old.state == NodeState::Active && this.level.allows(Level::MEMBERSHIP) {
@@ -178,10 +179,10 @@ async fn evict(this: &ThisNode, system: &Group, known: &PartitionMap) -> Result<
 
 /// Returns whether a member answers at its listed address, but not at the address `addr` that it now advertises. The address of a
 /// sole member concerns only its clients.
-pub(crate) async fn would_cut_off(this: &ThisNode, known: &PartitionMap, node: &NodeInfo, addr: &str) -> bool {
+pub(crate) async fn would_cut_off(network: &Network, known: &PartitionMap, node: &NodeInfo, addr: &str) -> bool {
     let has_peers = known.nodes.iter().any(|other| other.id != node.id && other.state.is_member());
     let moved = NodeInfo { addr: addr.to_owned(), ..node.clone() };
-    has_peers && node.addr != addr && probe(this, &moved).await.is_none() && probe(this, node).await.is_some()
+    has_peers && node.addr != addr && probe(network, &moved).await.is_none() && probe(network, node).await.is_some()
 }
 
 /// Records a member's new address.
@@ -189,7 +190,7 @@ async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &N
     let moved = NodeInfo { addr: addr.to_owned(), ..node.clone() };
     // If the node itself answers there, it is the other member's entry that is out of date.
     if let Some(other) = who_has(known, addr, node.id)
-        && probe(this, &moved).await.is_none()
+        && probe(&this.network, &moved).await.is_none()
     {
         let why = format!(
             "{addr} is the address of {}: messages for one would reach the other; give {} an address of its own, or remove {} first, if it \
@@ -204,7 +205,7 @@ async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &N
         let why = format!("{} runs at {} already, with the same store; stop one of the two", node.id, node.addr);
         return Err(Reject::invalid(why).into());
     }
-    if would_cut_off(this, known, node, addr).await {
+    if would_cut_off(&this.network, known, node, addr).await {
         let why = format!("{} answers at {}, but not at {addr}; correct the address that it advertises", node.id, node.addr);
         return Err(Reject::invalid(why).into());
     }
@@ -224,9 +225,10 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
         return Ok(replaced);
     }
 
-    let seen = view(this, known.clone())?;
-    let (Now { mut view, answer }, listens) = futures::join!(now(this, seen.clone()), accepts_connections(this, &join.addr));
-    given_up::leave_out(this, &mut view);
+    let seen = view(&this.leaders, known.clone())?;
+    let (Now { mut view, answer }, listens) =
+        futures::join!(now(this, seen.clone()), accepts_connections(&this.network, &join.addr));
+    given_up::leave_out(&this.access, &mut view);
 
     for old in &replaced {
         if answer.contains(&old.id) {
@@ -243,9 +245,9 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
             Ok(()) if seen.alive.contains(&old.id) => "that node answered a moment ago".to_owned(),
             Ok(()) => continue,
             Err(only @ Refusal::OnlyReplica { .. }) => {
-                return Err(Reject::invalid(in_its_place(old, &given_up::explain(this, &view, &only))).into());
+                return Err(Reject::invalid(in_its_place(old, &given_up::explain(&this.access, &view, &only))).into());
             }
-            Err(refusal) => given_up::explain(this, &view, &refusal),
+            Err(refusal) => given_up::explain(&this.access, &view, &refusal),
         };
         return Err(CallError::unavailable(in_its_place(old, &why)));
     }
@@ -258,8 +260,8 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
 }
 
 /// Returns whether a process listens at an address. A joining node accepts connections, but answers no requests yet.
-async fn accepts_connections(this: &ThisNode, addr: &str) -> bool {
-    let dialled = timeout(this.network.allow(PROBE_TIMEOUT, 1), this.network.bare_dial.dial(addr.to_owned())).await;
+async fn accepts_connections(network: &Network, addr: &str) -> bool {
+    let dialled = timeout(network.allow(PROBE_TIMEOUT, 1), network.bare_dial.dial(addr.to_owned())).await;
     matches!(dialled, Ok(Ok(_)))
 }
 
@@ -272,24 +274,24 @@ pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatu
     if node.id == this.node {
         return Some(status::now(this));
     }
-    probe(this, node).await
+    probe(&this.network, node).await
 }
 
 /// Like [`answer`], but uses the address even if the node is this one.
-async fn probe(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatus> {
-    let status = this.network.member_at(&node.addr).ok()?.status(this.network.allow(PROBE_TIMEOUT, 3)).await.ok()?;
+async fn probe(network: &Network, node: &NodeInfo) -> Option<NodeStatus> {
+    let status = network.member_at(&node.addr).ok()?.status(network.allow(PROBE_TIMEOUT, 3)).await.ok()?;
     stranger(node, &status).is_none().then_some(status)
 }
 
 async fn change_replicas(
-    this: &ThisNode,
+    map_copy: &MapCopy,
     group: &Group,
     conf: u64,
     add: &[NodeId],
     remove: &[ReplicaId],
 ) -> Result<(), CallError> {
     let descriptor = group.descriptor();
-    let known = this.map.current();
+    let known = map_copy.current();
     if conf != 0 && descriptor.epoch.conf != conf {
         let partition = descriptor.id;
         let now = descriptor.epoch.conf;
@@ -316,8 +318,8 @@ async fn change_replicas(
 }
 
 /// Returns the placement driver's latest view of the cluster, with its node entries replaced by those of `known`.
-fn view(this: &ThisNode, known: PartitionMap) -> Result<View, CallError> {
-    let seen = this.leaders.view().ok_or_else(|| CallError::unavailable("this node has only just become leader; ask again"))?;
+fn view(leaders: &Leaders, known: PartitionMap) -> Result<View, CallError> {
+    let seen = leaders.view().ok_or_else(|| CallError::unavailable("this node has only just become leader; ask again"))?;
     Ok(View { map: PartitionMap { nodes: known.nodes, ..seen.map.clone() }, ..seen })
 }
 
@@ -350,8 +352,8 @@ async fn now(this: &ThisNode, mut view: View) -> Now {
     Now { view, answer: answers.iter().flatten().map(|status| status.node.id).collect() }
 }
 
-fn refused(this: &ThisNode, view: &View, refusal: &Refusal) -> CallError {
-    let why = given_up::explain(this, view, refusal);
+fn refused(access: &Access, view: &View, refusal: &Refusal) -> CallError {
+    let why = given_up::explain(access, view, refusal);
     match refusal {
         // Most likely an election or a replica change is in progress. The client retries automatically.
         Refusal::NoLeader { .. } | Refusal::Changing { .. } => CallError::unavailable(why),
@@ -364,11 +366,11 @@ async fn decommission(this: &ThisNode, system: &Group, user: &str, node: NodeId)
     // Poll again, so that a node that has just joined counts as a target for replicas. The replication factors may have just
     // changed too.
     let factors = this.system.read(system).await?.replication;
-    let Now { view, .. } = now(this, replication::with_factors(view(this, known.clone())?, &factors)).await;
+    let Now { view, .. } = now(this, replication::with_factors(view(&this.leaders, known.clone())?, &factors)).await;
     if let Err(refusal) = can_decommission(&view, node) {
         let members = known.nodes.iter().filter(|info| info.state.is_member());
         let all = View { alive: members.map(|info| info.id).collect(), ..view };
-        can_decommission(&all, node).map_err(|refusal| refused(this, &all, &refusal))?;
+        can_decommission(&all, node).map_err(|refusal| refused(&this.access, &all, &refusal))?;
         // The only obstacle is nodes that did not respond, which may be transient. The client retries automatically.
         return Err(CallError::unavailable(format!("{refusal}; or start the nodes that do not answer")));
     }
@@ -377,13 +379,13 @@ async fn decommission(this: &ThisNode, system: &Group, user: &str, node: NodeId)
 
 async fn remove(this: &ThisNode, system: &Group, user: &str, node: NodeId, force: bool) -> Result<(), CallError> {
     let known = map(this, system).await?;
-    let Now { mut view, answer } = now(this, view(this, known.clone())?).await;
+    let Now { mut view, answer } = now(this, view(&this.leaders, known.clone())?).await;
     if answer.contains(&node) {
         // Count the node as alive even if it reports a fault, because it may be needed.
         view.alive.insert(node);
     }
-    given_up::leave_out(this, &mut view);
-    can_remove(&view, node, force).map_err(|refusal| refused(this, &view, &refusal))?;
+    given_up::leave_out(&this.access, &mut view);
+    can_remove(&view, node, force).map_err(|refusal| refused(&this.access, &view, &refusal))?;
     set_state(this, system, &known, node, NodeState::Lost, Some((user, "remove"))).await
 }
 

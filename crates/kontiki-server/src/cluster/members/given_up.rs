@@ -24,20 +24,20 @@ pub(crate) fn sole_holder(access: &Access, descriptor: &Descriptor) -> Option<No
 }
 
 /// Leaves out the partitions that are given up, so that they keep no node from being removed.
-pub(crate) fn leave_out(this: &ThisNode, view: &mut View) {
-    view.map.partitions.retain(|one| view.leaders.contains_key(&one.id) || sole_holder(&this.access, one).is_none());
+pub(crate) fn leave_out(access: &Access, view: &mut View) {
+    view.map.partitions.retain(|one| view.leaders.contains_key(&one.id) || sole_holder(access, one).is_none());
 }
 
 /// Returns the message of a refusal to remove a node. If a partition's only replica is the obstacle, the message also says what
 /// would be lost with that replica's node, and how to give it up.
-pub(crate) fn explain(this: &ThisNode, view: &View, refusal: &Refusal) -> String {
+pub(crate) fn explain(access: &Access, view: &View, refusal: &Refusal) -> String {
     let (Refusal::OnlyReplica { partition, .. } | Refusal::NoLeader { partition, .. }) = refusal else {
         return refusal.to_string();
     };
 
     let sole = |one: &Descriptor| if let [sole] = one.replicas[..] { Some(sole.node) } else { None };
     let Some(holder) = view.map.get(*partition).and_then(sole) else { return refusal.to_string() };
-    let policy = this.access.policy();
+    let policy = access.policy();
     let held = || view.map.partitions.iter().filter(|one| sole(one) == Some(holder));
     let lost = held().flat_map(|one| policy.namespaces().within(&one.range)).map(|one| (one.id, one.name.as_str()));
     let lost: std::collections::BTreeMap<_, _> = lost.collect();

@@ -16,16 +16,16 @@ use std::time::Duration;
 use kontiki_client::NodeStatus;
 use kontiki_raft::Group;
 use kontiki_storage::system;
-use kontiki_types::{Bytes, CallError, Condition, Error, Level, NodeInfo, Op, PartitionMap};
+use kontiki_types::{Bytes, CallError, Condition, Error, Level, Op, PartitionMap};
 use tokio::time::sleep;
 
 use crate::base::env::{DataDir, Env};
 use crate::base::layout::{IDENTITY_FILE, storage};
 use crate::base::small_file;
+use crate::cluster::system::survey::Statuses;
 use crate::cluster::system::system_write;
 use crate::state::system_partition::Held;
-use crate::state::this_node::ThisNode;
-use crate::state::{Cause, MapCopy, OwnIdentity, Standing};
+use crate::state::{Cause, MapCopy, OwnIdentity, Standing, SystemPartition};
 
 /// The pause before retrying to record a level in the data directory.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -122,8 +122,8 @@ pub(crate) struct Raising {
 
 impl Raising {
     /// Raises the level to the highest that all members support, according to the `statuses` just received.
-    pub(crate) async fn look(&mut self, this: &ThisNode, system: &Group, statuses: &[(NodeInfo, Result<NodeStatus, Error>)]) {
-        let Ok(Held { map, .. }) = this.system.read(system).await else { return };
+    pub(crate) async fn look(&mut self, cache: &SystemPartition, system: &Group, statuses: &Statuses) {
+        let Ok(Held { map, .. }) = cache.read(system).await else { return };
         let answers: Vec<_> = statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).collect();
         let (level, held_by) = known_to_all(&map, &answers);
         if level > map.level {
@@ -177,7 +177,7 @@ fn known_to_all(map: &PartitionMap, answers: &[&NodeStatus]) -> (Level, Option<S
 mod tests {
     use std::collections::BTreeMap;
 
-    use kontiki_types::{ClusterId, Incarnation, NodeId, NodeState, StoreId};
+    use kontiki_types::{ClusterId, Incarnation, NodeId, NodeInfo, NodeState, StoreId};
 
     use super::*;
 

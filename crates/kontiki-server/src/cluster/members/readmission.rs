@@ -45,7 +45,7 @@ pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Res
     let system = system_write::newest(this).await?;
     this.authorizer.authorize(origin, "Cluster/Readmit", Need::Admin)?;
     let held = this.system.read(&system).await?;
-    check_not_displaced(this, &held.map, addr).await?;
+    check_not_displaced(&this.network, &held.map, addr).await?;
     let Some(former) = to_readmit(&held.map, addr)?.filter(|former| !held.readmitted.contains(&former.id)) else { return Ok(()) };
     // The second condition fails if a node has joined meanwhile, perhaps at this address.
     let conditions = vec![node_is(former), Condition::Absent { key: system::node_key(held.map.next_node()) }];
@@ -56,9 +56,9 @@ pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Res
 
 /// Fails if a former member runs at the address of a member. That happens when a machine has joined without its volume, and the
 /// volume is mounted again.
-async fn check_not_displaced(this: &ThisNode, map: &PartitionMap, addr: &str) -> Result<(), CallError> {
+async fn check_not_displaced(network: &Network, map: &PartitionMap, addr: &str) -> Result<(), CallError> {
     let Some(NodeInfo { id, addr, .. }) = map.node_at(addr).filter(|node| node.state.is_member()) else { return Ok(()) };
-    let Ok(status) = this.network.member_at(addr)?.status(this.network.allow(REQUEST_TIMEOUT / 4, 3)).await else {
+    let Ok(status) = network.member_at(addr)?.status(network.allow(REQUEST_TIMEOUT / 4, 3)).await else {
         return Ok(());
     };
     let Some(former) = map.node(status.node.id).filter(|node| !node.state.is_member()) else { return Ok(()) };

@@ -59,7 +59,7 @@ pub(crate) async fn way_to_three_replicas(this: &ThisNode) -> String {
     let policy = this.access.policy();
     let namespaces: BTreeSet<_> =
         others.iter().flat_map(|one| policy.namespaces().within(&one.range)).map(|one| one.id).collect();
-    match status::commands_to_set_replicas(this, REPAIRABLE, !inheriting.is_empty(), namespaces) {
+    match status::commands_to_set_replicas(&this.access, REPAIRABLE, !inheriting.is_empty(), namespaces) {
         Some(commands) => format!("run {commands}, with at least three nodes"),
         None => "that needs at least three nodes".to_owned(),
     }

@@ -14,8 +14,9 @@ use kontiki_types::namespace::Usages;
 use tokio::time::{Instant, timeout_at};
 
 use super::sizes::{Piece, forget_all_but, pieces};
+use crate::state::Access;
 use crate::state::this_node::ThisNode;
-use crate::state::usage::{Estimate, INCOMPLETE};
+use crate::state::usage::{Estimate, INCOMPLETE, UsageBook};
 
 /// The counts of one namespace take at most one part in this many of the time.
 const REST_TIMES: u64 = 10;
@@ -26,12 +27,12 @@ const WAIT_MAX: Duration = Duration::from_millis(350);
 /// A count that has cost at most this much is repeated by the poll itself, so that it never waits behind a large one.
 const INLINE_EFFORT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-fn last_count(this: &ThisNode, piece: &Piece) -> Option<Estimate> {
-    this.usage.counts.lock().get(&piece.name).cloned()
+fn last_count(usage: &UsageBook, piece: &Piece) -> Option<Estimate> {
+    usage.counts.lock().get(&piece.name).cloned()
 }
 
-fn is_due(this: &ThisNode, piece: &Piece) -> bool {
-    piece.has_changed(this, last_count(this, piece))
+fn is_due(access: &Access, usage: &UsageBook, piece: &Piece) -> bool {
+    piece.has_changed(access, last_count(usage, piece))
 }
 
 /// Runs the counts that polls ask for. Never returns.
@@ -44,8 +45,8 @@ pub(super) async fn follow(this: &ThisNode) {
         let mut wanted = this.usage.wanted.lock().clone();
         wanted.retain(|id, _| rested_at.get(id).is_none_or(|at| *at <= began + REST_OWED_MAX));
 
-        for piece in pieces(this) {
-            if wanted.contains_key(&piece.name.2) && is_due(this, &piece) {
+        for piece in pieces(&this.access, &this.replicas) {
+            if wanted.contains_key(&piece.name.2) && is_due(&this.access, &this.usage, &piece) {
                 let effort_ns = piece.measure(this, Precision::Exact, None).await;
                 *rested_at.entry(piece.name.2).or_insert(began) += Duration::from_nanos(effort_ns * REST_TIMES);
             }
@@ -56,25 +57,27 @@ pub(super) async fn follow(this: &ThisNode) {
 
 /// Asks for new counts of `namespaces`, waits briefly for them, and returns the bytes that have been counted.
 pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
+    let usage = &this.usage;
     let began = Instant::now();
     let asked: BTreeSet<_> = namespaces.iter().collect();
-    let mut pieces = pieces(this);
+    let mut pieces = pieces(&this.access, &this.replicas);
     pieces.retain(|piece| asked.contains(&piece.name.2));
-    this.usage.wanted.lock().extend(pieces.iter().map(|piece| (piece.name.2, began)));
+    usage.wanted.lock().extend(pieces.iter().map(|piece| (piece.name.2, began)));
 
     let is_cheap = |last: Estimate| last.size.precision == Precision::Exact && last.size.effort_bytes <= INLINE_EFFORT_BYTES_MAX;
     for piece in &pieces {
-        if began.elapsed() < WAIT_MAX && is_due(this, piece) && piece.last(this).is_some_and(is_cheap) {
+        if began.elapsed() < WAIT_MAX && is_due(&this.access, usage, piece) && piece.last(usage).is_some_and(is_cheap) {
             piece.measure(this, Precision::Quick, None).await;
         }
     }
 
     // The first round to end may have begun before this call.
-    let is_awaited = |piece: &Piece| is_due(this, piece) && last_count(this, piece).is_none_or(|count| count.at < began);
+    let is_awaited =
+        |piece: &Piece| is_due(&this.access, usage, piece) && last_count(usage, piece).is_none_or(|count| count.at < began);
     for _ in 0..2 {
         if pieces.iter().any(is_awaited) {
-            let counted = this.usage.counted.notified();
-            this.usage.count.notify_one();
+            let counted = usage.counted.notified();
+            usage.count.notify_one();
             let _ = timeout_at(began + WAIT_MAX, counted).await;
         }
     }
@@ -93,17 +96,17 @@ fn sums(this: &ThisNode) -> Usages {
         incomplete.extend(policy.namespaces().within(&group.descriptor().range).map(|namespace| namespace.id));
     }
 
-    let pieces = pieces(this);
+    let pieces = pieces(&this.access, &this.replicas);
     let mut sums = Usages::new();
     for piece in &pieces {
-        if let Some(bytes) = counted_bytes(this, piece) {
+        if let Some(bytes) = counted_bytes(&this.usage, piece) {
             sums.entry(piece.name.2).or_default().bytes += bytes;
         } else {
             incomplete.insert(piece.name.2);
         }
     }
 
-    forget_all_but(this, &pieces);
+    forget_all_but(&this.usage, &pieces);
     incomplete.extend(this.usage.handed_over.lock().keys());
     for id in incomplete {
         sums.entry(id).or_default().load_us = INCOMPLETE;
@@ -112,8 +115,8 @@ fn sums(this: &ThisNode) -> Usages {
 }
 
 /// Returns the last count, or a later estimate that is clearly lower. A large delete thus makes room before the next count.
-fn counted_bytes(this: &ThisNode, piece: &Piece) -> Option<u64> {
-    let counted = last_count(this, piece)?.size.live_bytes;
-    let estimated = piece.last(this).map_or(counted, |last| last.size.live_bytes);
+fn counted_bytes(usage: &UsageBook, piece: &Piece) -> Option<u64> {
+    let counted = last_count(usage, piece)?.size.live_bytes;
+    let estimated = piece.last(usage).map_or(counted, |last| last.size.live_bytes);
     Some(if estimated < counted - counted / 5 { estimated } else { counted })
 }

@@ -34,7 +34,7 @@ pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once:
     let change = async |change| change_namespace(this, origin, &change, this.access.version()).await;
     let known = || this.access.policy().namespaces().named(name).cloned();
     if known().is_none() {
-        if only_once && former_pinned_names(this, &system).await?.iter().any(|former| former == name) {
+        if only_once && former_pinned_names(&this.disk, &system).await?.iter().any(|former| former == name) {
             return Err(NamespaceChange::freed_name(name).into());
         }
         change(NamespaceChange::Pin { name: name.to_owned() }).await?;

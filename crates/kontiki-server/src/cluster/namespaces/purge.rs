@@ -11,11 +11,12 @@ use kontiki_types::lease::EndStep;
 use kontiki_types::limits::LEASE_CALL_MAX;
 use kontiki_types::pinned::{self, Body, Change, Delete, Freshness, Import, OpReply, PinnedStep, Query};
 use kontiki_types::read::{ReadData, Scan};
-use kontiki_types::{Bytes, CallError, KeyRange, Level, Op, OpResult, Read, Write};
+use kontiki_types::{Bytes, CallError, ClusterLevel, KeyRange, Level, Op, OpResult, Read, Write};
 use tokio::time::sleep;
 
 use super::pinning;
 use crate::state::this_node::ThisNode;
+use crate::state::{Access, Disk};
 
 /// The number of ticks between rounds. A namespace is purged one round after its removal is first noticed, by which time writes
 /// in flight have finished.
@@ -30,9 +31,9 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
         sleep(tick * ROUND_TICKS).await;
         let before = std::mem::take(&mut seen);
         for group in this.replicas.all().into_iter().filter(Group::is_leader) {
-            let gone = gone_in(this, &group);
+            let gone = gone_in(&this.access, &group);
             let is_done = match before.get(&group.partition()) {
-                Some((known, is_done)) if *known == gone => *is_done || purge(this, &group, &gone).await,
+                Some((known, is_done)) if *known == gone => *is_done || purge(&this.disk, &this.level, &group, &gone).await,
                 _ => false,
             };
             seen.insert(group.partition(), (gone, is_done));
@@ -43,23 +44,23 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
 /// Purges without waiting for writes in flight.
 pub(super) async fn run_once(this: &ThisNode) {
     for group in this.replicas.all().into_iter().filter(Group::is_leader) {
-        purge(this, &group, &gone_in(this, &group)).await;
+        purge(&this.disk, &this.level, &group, &gone_in(&this.access, &group)).await;
     }
 }
 
 /// Returns the ranges of a partition whose namespaces are gone.
-fn gone_in(this: &ThisNode, group: &Group) -> Vec<KeyRange> {
+fn gone_in(access: &Access, group: &Group) -> Vec<KeyRange> {
     let own = group.descriptor();
-    let policy = this.access.policy();
+    let policy = access.policy();
     policy.namespaces().gone().map(|keys| keys.intersect(&own.range)).filter(|keys| !keys.is_empty()).collect()
 }
 
 /// Purges the ranges in `gone`, and returns whether the purge is complete.
-async fn purge(this: &ThisNode, group: &Group, gone: &[KeyRange]) -> bool {
+async fn purge(disk: &Disk, level: &ClusterLevel, group: &Group, gone: &[KeyRange]) -> bool {
     for keys in gone {
         let purged = async {
-            delete(this, group, keys.clone()).await?;
-            drop_expiry_records(this, group, keys).await
+            delete(disk, group, keys.clone()).await?;
+            drop_expiry_records(disk, level, group, keys).await
         };
         if let Err(error) = purged.await {
             tracing::debug!(partition = %group.partition(), %error, "a namespace is not purged yet; it is tried again");
@@ -69,11 +70,11 @@ async fn purge(this: &ThisNode, group: &Group, gone: &[KeyRange]) -> bool {
     true
 }
 
-async fn delete(this: &ThisNode, group: &Group, mut left: KeyRange) -> Result<(), CallError> {
+async fn delete(disk: &Disk, group: &Group, mut left: KeyRange) -> Result<(), CallError> {
     if group.descriptor().is_pinned() {
         return empty(group).await;
     }
-    while let Some(start) = first_key(this, group, left.clone()).await? {
+    while let Some(start) = first_key(disk, group, left.clone()).await? {
         let ops = vec![Op::DeleteRange { start, end: left.end.clone() }];
         let reply = group.write(Write { epoch: group.descriptor().epoch, request: None, conditions: Vec::new(), ops }).await?;
         let Some(OpResult::DeletedRange { resume: Some(next), .. }) = reply.results.into_iter().next() else { break };
@@ -85,7 +86,7 @@ async fn delete(this: &ThisNode, group: &Group, mut left: KeyRange) -> Result<()
 
 /// Drops the leases and TTL deadlines of a range whose keys have been deleted. Otherwise they would, until they expire, use up
 /// capacity that the partition's other namespaces need.
-async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -> Result<(), CallError> {
+async fn drop_expiry_records(disk: &Disk, level: &ClusterLevel, group: &Group, range: &KeyRange) -> Result<(), CallError> {
     let mut unread = range.clone();
     while group.reader().has_ends() {
         let reader = group.reader().clone();
@@ -98,12 +99,12 @@ async fn drop_expiry_records(this: &ThisNode, group: &Group, range: &KeyRange) -
 
         let epoch = group.descriptor().epoch;
         let own = group.descriptor().range.clone();
-        let (leases, keys) = this.disk.blocking(look).await??;
+        let (leases, keys) = disk.blocking(look).await??;
         if leases.is_empty() && keys.is_empty() {
             break;
         }
 
-        this.level.check(Level::HARDENING)?;
+        level.check(Level::HARDENING)?;
         if !own.contains_range(range) {
             return Err(CallError::unavailable("the partition was split meanwhile"));
         }
@@ -142,11 +143,11 @@ async fn page_after(group: &Group, asked: &pinned::Range) -> Result<Option<pinne
 }
 
 /// Returns the first key in `range`. It reads without writing a log entry, because most ranges are already empty.
-async fn first_key(this: &ThisNode, group: &Group, mut range: KeyRange) -> Result<Option<Bytes>, CallError> {
+async fn first_key(disk: &Disk, group: &Group, mut range: KeyRange) -> Result<Option<Bytes>, CallError> {
     loop {
         let scan = Read::Scan(Scan { range: range.clone(), reverse: false, keys_only: true, rows_max: 1, bytes_max: 1 });
         let reader = group.reader().clone();
-        match this.disk.blocking(move || reader.read(&scan, None)).await??.data {
+        match disk.blocking(move || reader.read(&scan, None)).await??.data {
             ReadData::Page { rows, resume: Some(next) } if rows.is_empty() => range.start = next,
             ReadData::Page { rows, .. } => return Ok(rows.into_iter().next().map(|row| row.key)),
             _ => return Ok(None),

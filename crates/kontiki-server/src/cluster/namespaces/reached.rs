@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::total;
 use crate::state::this_node::ThisNode;
+use crate::state::{Access, Replicas};
 
 /// A rate quota that delays writes for less than this is doing its ordinary work.
 const BLOCKED_S_MIN: u64 = 5;
@@ -16,13 +17,13 @@ const BLOCKED_S_MIN: u64 = 5;
 pub(super) async fn run(this: &ThisNode, tick: Duration) {
     loop {
         sleep(tick).await;
-        this.problems.note("quotas", problems(this));
+        this.problems.note("quotas", problems(&this.access, &this.replicas));
     }
 }
 
-fn problems(this: &ThisNode) -> Vec<Problem> {
-    let policy = this.access.policy();
-    let totals = total::led(this);
+fn problems(access: &Access, replicas: &Replicas) -> Vec<Problem> {
+    let policy = access.policy();
+    let totals = total::led(access, replicas);
     let mut problems = Vec::new();
     for namespace in policy.namespaces().all().filter(|one| one.gone_at_ms.is_none()) {
         let name = &namespace.name;
@@ -33,14 +34,14 @@ fn problems(this: &ThisNode) -> Vec<Problem> {
             problems.push(Problem::new(code::QUOTA_REACHED, severity, summary, remedy));
         };
 
-        if this.access.tenants.full(namespace.id).is_some() {
+        if access.tenants.full(namespace.id).is_some() {
             add(Severity::Critical, format!("{} bytes", quotas.bytes), "delete keys", "--bytes SIZE");
         }
         if totals.get(&namespace.id).is_some_and(|usage| usage.total_bytes >= quotas.total_bytes) {
             let quota = format!("{} bytes with history", quotas.total_bytes);
             add(Severity::Critical, quota, "run `etcdctl compact REVISION`", "--total-bytes SIZE");
         }
-        if this.access.tenants.blocked_s(namespace.id) >= BLOCKED_S_MIN {
+        if access.tenants.blocked_s(namespace.id) >= BLOCKED_S_MIN {
             add(Severity::Warning, format!("{} writes a second in advance", quotas.writes), "wait", "--writes N");
         }
     }

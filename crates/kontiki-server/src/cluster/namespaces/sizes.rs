@@ -13,9 +13,9 @@ use kontiki_types::{KeyRange, NamespaceId, PartitionId};
 use tokio::time::{Instant, sleep};
 
 use crate::state::allowance::Allowance;
-use crate::state::sizes;
 use crate::state::this_node::ThisNode;
-use crate::state::usage::Estimate;
+use crate::state::usage::{Estimate, UsageBook};
+use crate::state::{Access, Replicas, sizes};
 
 /// The loop sleeps this many times as long as it has worked, so estimates use at most 4% of a core.
 const REST_TIMES: u64 = 25;
@@ -40,10 +40,10 @@ pub(super) struct Piece {
     has_quota: bool,
 }
 
-pub(super) fn pieces(this: &ThisNode) -> Vec<Piece> {
-    let policy = this.access.policy();
+pub(super) fn pieces(access: &Access, replicas: &Replicas) -> Vec<Piece> {
+    let policy = access.policy();
     let mut pieces = Vec::new();
-    for group in this.replicas.all().into_iter().filter(Group::is_leader) {
+    for group in replicas.all().into_iter().filter(Group::is_leader) {
         let own = group.descriptor();
         pieces.extend(policy.namespaces().within(&own.range).map(|namespace| Piece {
             group: group.clone(),
@@ -56,14 +56,14 @@ pub(super) fn pieces(this: &ThisNode) -> Vec<Piece> {
 }
 
 impl Piece {
-    pub(super) fn last(&self, this: &ThisNode) -> Option<Estimate> {
-        this.usage.estimates.lock().get(&self.name).cloned()
+    pub(super) fn last(&self, usage: &UsageBook) -> Option<Estimate> {
+        usage.estimates.lock().get(&self.name).cloned()
     }
 
     /// Returns whether the size may have changed since a measurement.
-    pub(super) fn has_changed(&self, this: &ThisNode, since: Option<Estimate>) -> bool {
+    pub(super) fn has_changed(&self, access: &Access, since: Option<Estimate>) -> bool {
         since.is_none_or(|last| {
-            let is_written = this.access.tenants.written_at(self.name.2).is_some_and(|at| at + APPLIED_WITHIN > last.at);
+            let is_written = access.tenants.written_at(self.name.2).is_some_and(|at| at + APPLIED_WITHIN > last.at);
             last.clock != self.group.reader().clock() && (is_written || last.at.elapsed() >= EXPIRY_SHOWS_AFTER)
         })
     }
@@ -72,10 +72,10 @@ impl Piece {
     pub(super) async fn measure(&self, this: &ThisNode, precision: Precision, allowance: Option<&Allowance>) -> u64 {
         let at = Instant::now();
         let clock = self.group.reader().clock();
-        let last = self.last(this).map(|last| last.size);
+        let last = self.last(&this.usage).map(|last| last.size);
         match sizes::measure(this, &self.group, &self.range, precision, last.as_ref(), allowance).await {
             Ok((size, effort_ns)) => {
-                self.record(this, Estimate { size, at, clock });
+                self.record(&this.usage, Estimate { size, at, clock });
                 effort_ns
             }
             Err(fault) => {
@@ -86,9 +86,9 @@ impl Piece {
     }
 
     /// Stores a result. Measurements overlap, so a later one may have been stored already.
-    fn record(&self, this: &ThisNode, new: Estimate) {
-        let is_wanted = this.usage.wanted.lock().contains_key(&self.name.2);
-        let mut counts = this.usage.counts.lock();
+    fn record(&self, usage: &UsageBook, new: Estimate) {
+        let is_wanted = usage.wanted.lock().contains_key(&self.name.2);
+        let mut counts = usage.counts.lock();
         if counts.get(&self.name).is_none_or(|known| known.at <= new.at) {
             if new.size.precision == Precision::Exact {
                 counts.insert(self.name, new.clone());
@@ -98,7 +98,7 @@ impl Piece {
         }
         drop(counts);
 
-        let mut estimates = this.usage.estimates.lock();
+        let mut estimates = usage.estimates.lock();
         let combined = match estimates.remove(&self.name) {
             Some(known) if known.at > new.at => Estimate { size: known.size.after(&new.size), ..known },
             Some(known) => Estimate { size: new.size.after(&known.size), ..new },
@@ -109,13 +109,13 @@ impl Piece {
 }
 
 /// Drops the sizes of the pieces that this node no longer leads, and notes the namespaces whose counts this affects.
-pub(super) fn forget_all_but(this: &ThisNode, led: &[Piece]) {
+pub(super) fn forget_all_but(usage: &UsageBook, led: &[Piece]) {
     let led: BTreeSet<_> = led.iter().map(|piece| piece.name).collect();
-    this.usage.estimates.lock().retain(|name, _| led.contains(name));
+    usage.estimates.lock().retain(|name, _| led.contains(name));
 
-    let mut handed_over = this.usage.handed_over.lock();
+    let mut handed_over = usage.handed_over.lock();
     handed_over.retain(|_, at| at.elapsed() < HAND_OVER_TIME);
-    let mut counts = this.usage.counts.lock();
+    let mut counts = usage.counts.lock();
     handed_over.extend(counts.keys().filter(|name| !led.contains(name)).map(|name| (name.2, Instant::now())));
     counts.retain(|name, _| led.contains(name));
 }
@@ -124,13 +124,14 @@ pub(super) fn forget_all_but(this: &ThisNode, led: &[Piece]) {
 pub(super) async fn follow(this: &ThisNode, tick: Duration) {
     loop {
         sleep(tick / 2).await;
-        let mut due = pieces(this);
-        forget_all_but(this, &due);
+        let mut due = pieces(&this.access, &this.replicas);
+        forget_all_but(&this.usage, &due);
         this.usage.wanted.lock().retain(|_, asked| asked.elapsed() < WANTED_FOR);
 
-        due.retain(|piece| piece.has_changed(this, piece.last(this)));
+        due.retain(|piece| piece.has_changed(&this.access, piece.last(&this.usage)));
         // Refresh the oldest estimates first. A namespace without a quota can wait longer.
-        let waited = |piece: &Piece| piece.last(this).map(|last| if piece.has_quota { last.at } else { last.at + 30 * tick });
+        let waited =
+            |piece: &Piece| piece.last(&this.usage).map(|last| if piece.has_quota { last.at } else { last.at + 30 * tick });
         due.sort_by_cached_key(waited);
         let mut rest = Duration::ZERO;
         for piece in due {
@@ -149,8 +150,9 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
     loop {
         sleep(tick).await;
         verified_at.retain(|name, _| this.usage.estimates.lock().contains_key(name));
-        let is_unverified = |piece: &Piece| piece.last(this).is_some_and(|last| last.size.precision == Precision::Quick);
-        let next = pieces(this).into_iter().filter(is_unverified).min_by_key(|piece| verified_at.get(&piece.name).copied());
+        let is_unverified = |piece: &Piece| piece.last(&this.usage).is_some_and(|last| last.size.precision == Precision::Quick);
+        let led = pieces(&this.access, &this.replicas);
+        let next = led.into_iter().filter(is_unverified).min_by_key(|piece| verified_at.get(&piece.name).copied());
         let Some(piece) = next.filter(|_| this.usage.allowance.allows_in_turn()) else { continue };
 
         verified_at.insert(piece.name, Instant::now());
@@ -161,7 +163,7 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
 /// Returns the size of each namespace in the partitions that this node currently leads. A piece that has not been measured yet,
 /// as after a failover or a split, makes its namespace's size unverified.
 pub(super) fn led(this: &ThisNode) -> Usages {
-    let pieces = pieces(this);
+    let pieces = pieces(&this.access, &this.replicas);
     let estimates = this.usage.estimates.lock();
     let mut sums = Usages::new();
     for piece in pieces {

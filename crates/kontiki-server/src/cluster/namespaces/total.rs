@@ -12,6 +12,7 @@ use kontiki_types::{CallError, Denial, NamespaceId, PartitionId, key};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::state::this_node::ThisNode;
+use crate::state::{Access, Disk, Replicas};
 
 /// Between two counts of a replica's size, the node waits up to this many times as long as the last count took. The wait gets
 /// shorter as the size approaches the quota, so that a recount corrects an overestimate before the overestimate reaches the
@@ -26,8 +27,8 @@ fn namespace_of(group: &Group) -> NamespaceId {
     key::namespace_of(&group.descriptor().range.start)
 }
 
-fn quota_of(this: &ThisNode, group: &Group) -> Option<u64> {
-    let quota = this.access.policy().namespaces().get(namespace_of(group))?.quotas.total_bytes;
+fn quota_of(access: &Access, group: &Group) -> Option<u64> {
+    let quota = access.policy().namespaces().get(namespace_of(group))?.quotas.total_bytes;
     (quota != Quotas::UNLIMITED && group.descriptor().is_pinned()).then_some(quota)
 }
 
@@ -40,7 +41,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         // The sender lives as long as the node.
         let _ = this.access.adopted.subscribe().wait_for(|_| is_needed()).await.map(drop);
         let limited: Vec<(u64, Group)> =
-            this.replicas.all().into_iter().filter_map(|group| Some((quota_of(this, &group)?, group))).collect();
+            this.replicas.all().into_iter().filter_map(|group| Some((quota_of(&this.access, &group)?, group))).collect();
         counts.retain(|partition, _| limited.iter().any(|(_, group)| group.partition() == *partition));
 
         for (quota, group) in limited {
@@ -49,7 +50,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
                 counts.get(&group.partition()).is_none_or(|(ended, took)| ended.elapsed() >= took.mul_f64(REST_TIMES * room));
             if is_rested && group.reader().needs_recount() {
                 let began = Instant::now();
-                if let Err(error) = recount(this, &group).await {
+                if let Err(error) = recount(&this.disk, &group).await {
                     tracing::debug!(partition = %group.partition(), %error, "the total size could not be counted");
                     sleep(tick).await;
                 }
@@ -63,11 +64,11 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
     }
 }
 
-async fn recount(this: &ThisNode, group: &Group) -> Result<(), CallError> {
+async fn recount(disk: &Disk, group: &Group) -> Result<(), CallError> {
     let mut begun = None;
     loop {
         let reader = group.reader().clone();
-        begun = this.disk.blocking(move || reader.recount(begun)).await??;
+        begun = disk.blocking(move || reader.recount(begun)).await??;
         if begun.is_none() {
             return Ok(());
         }
@@ -77,7 +78,7 @@ async fn recount(this: &ThisNode, group: &Group) -> Result<(), CallError> {
 /// Returns a replica's size and its namespace's quota, or `None` if there is no quota or the first count is not finished. If the
 /// replica had reached the quota before a compaction, waits up to `wait_max` for the recount.
 pub(crate) async fn measure(this: &ThisNode, group: &Group, wait_max: Duration) -> Option<(u64, u64)> {
-    let quota = quota_of(this, group)?;
+    let quota = quota_of(&this.access, group)?;
     let reader = group.reader();
     let is_in_doubt = || reader.needs_recount() && reader.total_bytes().is_some_and(|bytes| bytes >= quota);
     if is_in_doubt() {
@@ -115,9 +116,9 @@ pub(crate) async fn check_room(this: &ThisNode, group: &Group, within: Duration)
 }
 
 /// Returns the size of each namespace that has the quota `total_bytes`, and whose partition this node leads.
-pub(super) fn led(this: &ThisNode) -> Usages {
+pub(super) fn led(access: &Access, replicas: &Replicas) -> Usages {
     let mut usages = Usages::new();
-    for group in this.replicas.all().into_iter().filter(|group| group.is_leader() && quota_of(this, group).is_some()) {
+    for group in replicas.all().into_iter().filter(|group| group.is_leader() && quota_of(access, group).is_some()) {
         usages.entry(namespace_of(&group)).or_default().total_bytes = group.reader().total_bytes().unwrap_or(0);
     }
     usages

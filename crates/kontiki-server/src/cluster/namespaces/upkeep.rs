@@ -29,7 +29,7 @@ pub(super) async fn run(this: &ThisNode, periods: Periods, may_split: bool) {
     let mut busy_since = BTreeMap::new();
     loop {
         sleep(periods.tick * POLL_TICKS).await;
-        let Ok(system) = leading(this, PartitionId::SYSTEM) else {
+        let Ok(system) = leading(&this.replicas, PartitionId::SYSTEM) else {
             busy_since.clear();
             continue;
         };

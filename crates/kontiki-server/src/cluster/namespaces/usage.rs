@@ -36,7 +36,7 @@ pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
     }
 
     let policy = this.access.policy();
-    let mut usages = sum([&counted, &estimated, &total::led(this), &this.access.tenants.asked()]);
+    let mut usages = sum([&counted, &estimated, &total::led(&this.access, &this.replicas), &this.access.tenants.asked()]);
     usages.retain(|id, _| policy.namespaces().get(*id).is_some_and(|found| !query.only_limited || found.quotas.has_limit()));
     usages
 }

@@ -34,6 +34,7 @@ use crate::cluster::system::system_write;
 use crate::cluster::system::system_write::{node_is, put_node, write_if};
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
+use crate::state::{Network, OwnIdentity};
 
 /// The interval between rounds. A step is executed only if the nodes' health is the same as in the previous round, so that
 /// a node that has just come back can settle first.
@@ -180,14 +181,14 @@ impl Driver {
         let Ok(statuses) = poller.status_within(timeout).await else { return POLL_EVERY };
         let Ok(Held { map, partitioning, .. }) = self.this.system.read(system).await else { return POLL_EVERY };
         let statuses = of_the_right_nodes(&map, statuses);
-        let all_known = record(&self.this, system, &map, &statuses).await;
-        access_change::register_keys(&self.this, system, &statuses).await;
+        let all_known = record(&self.this.network, &self.this.own, system, &map, &statuses).await;
+        access_change::register_keys(&self.this.access, &self.this.level, system, &statuses).await;
         let answering = statuses.iter().filter(|(_, status)| status.is_ok() && map.level >= Level::SPLITS);
         let answering: Vec<_> = answering.map(|(info, _)| info.id).collect();
         let reports = reports::gather(&self.this, answering.into_iter(), Some(partitioning.settings.unwrap_or_default())).await;
         let map_is_true = self.copy_descriptors(system, &statuses, &reports).await;
         if all_known {
-            self.level.look(&self.this, system, &statuses).await;
+            self.level.look(&self.this.system, system, &statuses).await;
         }
         // The lull begins before the map is read, so that any later change ends it.
         let lull = Lull::begin(&self.this);
@@ -279,7 +280,7 @@ impl Driver {
     async fn copy_descriptors(&self, system: &Group, statuses: &Statuses, reports: &[ReplicaReport]) -> bool {
         let of_leaders = newest_descriptors(statuses.iter().filter_map(|(_, status)| status.as_ref().ok()));
         let all: Vec<_> = of_leaders.values().chain(reports.iter().map(|report| &report.descriptor)).collect();
-        let copied = map_update::copy(&self.this, system, &all).await;
+        let copied = map_update::copy(&self.this.system, system, &all).await;
         copied.inspect_err(|error| tracing::info!(%error, "the map could not be brought up to date yet")).unwrap_or(false)
     }
 
@@ -479,13 +480,13 @@ fn is_of_leader(view: &View, ReplicaReport { node, descriptor, .. }: &ReplicaRep
 /// to date for all nodes that responded. `statuses` must come only from the members that `map` lists, because a registered store
 /// id never changes, and an incarnation is replaced only by a later start of the same directory. A node cannot change its own
 /// membership state.
-async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &Statuses) -> bool {
+async fn record(network: &Network, own: &OwnIdentity, system: &Group, map: &PartitionMap, statuses: &Statuses) -> bool {
     let mut all_known = true;
     let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok());
     for status in answers() {
         let Some(seen) = map.node(status.node.id).filter(|seen| seen.state.is_member()) else { continue };
         let now = NodeInfo { state: seen.state, ..status.node.clone() };
-        if status.cluster != this.own.identity().cluster || *seen == now {
+        if status.cluster != own.identity().cluster || *seen == now {
             continue;
         }
 
@@ -493,7 +494,7 @@ async fn record(this: &ThisNode, system: &Group, map: &PartitionMap, statuses: &
         // it announces that address (`announce`).
         let is_there = |other: &NodeInfo| !answers().any(|status| status.node.id == other.id && status.node.addr != now.addr);
         let taken = who_has(map, &now.addr, now.id).is_some_and(is_there);
-        let is_refused = taken || changes::would_cut_off(this, map, seen, &now.addr).await;
+        let is_refused = taken || changes::would_cut_off(network, map, seen, &now.addr).await;
         let now = if is_refused { NodeInfo { addr: seen.addr.clone(), ..now } } else { now };
         if *seen == now {
             continue;

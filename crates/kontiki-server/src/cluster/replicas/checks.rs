@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::span::{PAGE_PAUSE, Pace, is_urgent};
 use crate::state::this_node::ThisNode;
+use crate::state::{KnownPeers, Replicas};
 
 /// The polling interval of all loops.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -51,7 +52,8 @@ pub(crate) async fn run(this: ThisNode, period: Duration) {
             futures::join!(check_in_background(&this, period), restart::run(&this));
         }
     };
-    futures::future::join4(unrequested, remove_stopped(&this), give_up_damaged(&this), pair::run(&this)).await;
+    futures::future::join4(unrequested, remove_stopped(&this.peers, &this.replicas), give_up_damaged(&this), pair::run(&this))
+        .await;
 }
 
 async fn check_in_background(this: &ThisNode, period: Duration) {
@@ -97,17 +99,17 @@ fn is_due(state: &CheckState, now_ms: u64, period: Duration) -> bool {
 }
 
 /// Starts the removal of the replicas that a check has stopped. Placement then adds new ones.
-async fn remove_stopped(this: &ThisNode) {
+async fn remove_stopped(peers: &KnownPeers, replicas: &Replicas) {
     let mut retries = 0;
     loop {
         let mut has_tried = false;
-        for group in this.replicas.all().into_iter().filter(Group::is_leader) {
+        for group in replicas.all().into_iter().filter(Group::is_leader) {
             let descriptor = group.descriptor();
             let state = group.reader().check_state();
             let stopped: Vec<_> = descriptor.replicas.iter().map(|one| one.id).filter(|id| state.stops(*id)).collect();
 
             // A damaged node accepts no replica before it has given up its own, which may in turn wait for such a change.
-            let is_blocked = || descriptor.replicas.iter().any(|one| one.role == Role::Joining && is_damaged(this, one.node));
+            let is_blocked = || descriptor.replicas.iter().any(|one| one.role == Role::Joining && is_damaged(peers, one.node));
             if stopped.is_empty() || (descriptor.is_changing() && !is_blocked()) {
                 continue;
             }
@@ -127,8 +129,8 @@ async fn remove_stopped(this: &ThisNode) {
     }
 }
 
-fn is_damaged(this: &ThisNode, peer: NodeId) -> bool {
-    this.peers.condition(peer).is_some_and(|peer| peer.is_damaged)
+fn is_damaged(peers: &KnownPeers, peer: NodeId) -> bool {
+    peers.condition(peer).is_some_and(|peer| peer.is_damaged)
 }
 
 /// Returns whether a replica of a partition reports that it has diverged. A leader cannot tell a node's request for a check from

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::cluster::replicas::replica;
 use crate::state::map::merge;
 use crate::state::this_node::ThisNode;
-use crate::state::{Cause, SNAPSHOT_RECIPES};
+use crate::state::{Cause, Replicas, SNAPSHOT_RECIPES};
 
 /// The interval for retrying after a failure, and for noticing changes that trigger no notification.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -75,18 +75,18 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
 
     let map = this.map.current();
     if this.replicas.groups().is_some_and(|groups| groups.damage().is_some()) {
-        return reset_engine(this, &map).await;
+        return reset_engine(&this.replicas, &map).await;
     }
 
-    for group in this.replicas.all().iter().filter(|group| is_merged_away(this, group, &map)) {
-        remove(this, group).await;
+    for group in this.replicas.all().iter().filter(|group| is_merged_away(&this.replicas, group, &map)) {
+        remove(&this.replicas, group).await;
     }
 
-    forget_outdated_failures(this, &map).await;
+    forget_outdated_failures(&this.replicas, &map).await;
 
     for descriptor in &map.partitions {
         match (this.replicas.get(descriptor.id), descriptor.replica_on(this.node)) {
-            (Some(group), _) if has_left(&group, descriptor, this.node) => remove(this, &group).await,
+            (Some(group), _) if has_left(&group, descriptor, this.node) => remove(&this.replicas, &group).await,
             // A joining replica is opened only when the partition's leader requests it. The leader does so only once its own log
             // starts with a snapshot.
             (None, Some(replica)) if replica.votes() => {
@@ -100,25 +100,24 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
 
 /// Forgets the failures to open replicas that are no longer missing. Nothing opens such a replica again, so its failure would be
 /// listed as a problem until the node restarts.
-async fn forget_outdated_failures(this: &ThisNode, map: &PartitionMap) {
-    this.replicas.forget_broken_unless(|partition| {
-        let exists =
-            map.get(partition).is_some() || this.replicas.groups().is_some_and(|all| all.broken().contains_key(&partition));
-        exists && this.replicas.get(partition).is_none()
+async fn forget_outdated_failures(replicas: &Replicas, map: &PartitionMap) {
+    replicas.forget_broken_unless(|partition| {
+        let exists = map.get(partition).is_some() || replicas.groups().is_some_and(|all| all.broken().contains_key(&partition));
+        exists && replicas.get(partition).is_none()
     });
 
     // The replica was moved away since, or only a stale map had assigned it to this node. If some of it is stored here, the
     // failure still explains why that data is not deleted.
-    let mut elsewhere = this.replicas.broken_partitions();
-    elsewhere.retain(|partition| map.get(*partition).is_some_and(|listed| listed.replica_on(this.node).is_none()));
+    let mut elsewhere = replicas.broken_partitions();
+    elsewhere.retain(|partition| map.get(*partition).is_some_and(|listed| listed.replica_on(replicas.node).is_none()));
     if elsewhere.is_empty() {
         return;
     }
 
     // This read fails if the disk hangs, so the loop goes on publishing maps.
-    let Some(engine) = this.replicas.engine() else { return };
-    let Ok(Ok(stored)) = this.replicas.read_blocking(move || Machine::list(engine.as_ref())).await else { return };
-    this.replicas.forget_broken_unless(|partition| !elsewhere.contains(&partition) || stored.contains(&partition));
+    let Some(engine) = replicas.engine() else { return };
+    let Ok(Ok(stored)) = replicas.read_blocking(move || Machine::list(engine.as_ref())).await else { return };
+    replicas.forget_broken_unless(|partition| !elsewhere.contains(&partition) || stored.contains(&partition));
 }
 
 /// Returns whether a replica is no longer part of its partition. The descriptor of a diverged one may be of another history, so
@@ -141,25 +140,25 @@ fn is_removed(held: ReplicaId, known: &Descriptor, map: &Descriptor, own: NodeId
 /// Returns whether a replica is left over from a partition that a merge has absorbed. A split's child that is not in the map yet
 /// does not qualify, because its range epoch is newer than the map's for those keys. A sealed replica (frozen for a merge) is
 /// kept as long as its left neighbour on this node may still absorb it.
-fn is_merged_away(this: &ThisNode, group: &Group, map: &PartitionMap) -> bool {
+fn is_merged_away(replicas: &Replicas, group: &Group, map: &PartitionMap) -> bool {
     let own = group.descriptor();
     if !is_superseded(&own, map) || map.get(own.id).is_some() {
         return false;
     }
     let Some(Seal { into, .. }) = group.reader().seal() else { return true };
-    match this.replicas.get(into.partition).map(|left| left.descriptor()) {
+    match replicas.get(into.partition).map(|left| left.descriptor()) {
         // If the left replica has absorbed this one, `Groups` itself removes the absorbed replica.
         Some(left) => left.epoch.bounds > into.epoch.bounds && !left.range.overlaps(&own.range),
-        None => !this.replicas.is_broken(into.partition),
+        None => !replicas.is_broken(into.partition),
     }
 }
 
 /// Replaces the damaged engine once the map proves that all its replicas have been removed. They cannot be deleted one by one,
 /// because the engine may no longer accept writes.
-async fn reset_engine(this: &ThisNode, map: &PartitionMap) {
-    let Some(groups) = this.replicas.groups() else { return };
+async fn reset_engine(replicas: &Replicas, map: &PartitionMap) {
+    let Some(groups) = replicas.groups() else { return };
     let is_gone = |group: &Group| match map.get(group.partition()) {
-        Some(listed) => has_left(group, listed, this.node),
+        Some(listed) => has_left(group, listed, replicas.node),
         None => is_superseded(&group.descriptor(), map),
     };
     let reset = groups.reset_engine(|group| is_gone(group) && groups.kept_by(group).is_none()).await;
@@ -174,8 +173,8 @@ fn is_superseded(own: &Descriptor, map: &PartitionMap) -> bool {
 }
 
 /// Deletes a replica, unless it has diverged and no operator has released it.
-async fn remove(this: &ThisNode, group: &Group) {
-    let Some(groups) = this.replicas.groups().filter(|groups| groups.kept_by(group).is_none()) else { return };
+async fn remove(replicas: &Replicas, group: &Group) {
+    let Some(groups) = replicas.groups().filter(|groups| groups.kept_by(group).is_none()) else { return };
     let partition = group.partition();
     let replica = group.replica();
     let destroyed = groups.destroy(partition, replica).await;

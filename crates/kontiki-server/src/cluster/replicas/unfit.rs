@@ -12,6 +12,8 @@ use tokio::time::sleep;
 
 use super::diverged;
 use crate::cluster::members::replication::way_to_three_replicas;
+use crate::state::Replicas;
+use crate::state::fitness::Fitness;
 use crate::state::peers::Condition;
 use crate::state::this_node::ThisNode;
 
@@ -24,7 +26,7 @@ pub(crate) async fn run(this: ThisNode) {
         note_damage(&this).await;
         diverged::note(&this);
         if this.fitness.is_cut_off(this.node) {
-            resign(&this).await;
+            resign(&this.fitness, &this.replicas).await;
         }
         if !this.fitness.own().is_fit() {
             hand_over(&this).await;
@@ -67,10 +69,10 @@ async fn hand_over(this: &ThisNode) {
 }
 
 /// Gives up each partition from which this node is cut off. Any connected voter is better, whatever the state of its disk.
-async fn resign(this: &ThisNode) {
-    let led = this.replicas.all().into_iter().filter(|group| group.is_leader());
+async fn resign(fitness: &Fitness, replicas: &Replicas) {
+    let led = replicas.all().into_iter().filter(|group| group.is_leader());
     let resignations = led.enumerate().map(|(turn, group)| async move {
-        let successors = this.fitness.successors(this.node, &group.descriptor());
+        let successors = fitness.successors(replicas.node, &group.descriptor());
         if !successors.is_empty()
             && let Err(error) = group.resign(|node| successors.contains(&node), turn).await
         {

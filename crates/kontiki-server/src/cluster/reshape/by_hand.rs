@@ -167,7 +167,8 @@ impl Repartitioner<'_> {
             nodes.sort_unstable();
             nodes.dedup();
             let reports = reports::gather(self.this, nodes.into_iter(), None).await;
-            map_update::copy(self.this, self.system, &Vec::from_iter(reports.iter().map(|report| &report.descriptor))).await?;
+            let reported = Vec::from_iter(reports.iter().map(|report| &report.descriptor));
+            map_update::copy(&self.this.system, self.system, &reported).await?;
 
             let map = self.this.system.read(self.system).await?.map;
             let around = Around::key(&map, at)?;

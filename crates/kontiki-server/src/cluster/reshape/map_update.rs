@@ -11,7 +11,7 @@ use kontiki_storage::system;
 use kontiki_types::{CallError, Condition, Descriptor, Op, PartitionId, PartitionMap};
 
 use crate::cluster::system::system_write::{descriptor_is, put_descriptor, write_if};
-use crate::state::this_node::ThisNode;
+use crate::state::SystemPartition;
 
 /// Descriptors that enter the map in one write, and those that leave it.
 #[derive(Debug, PartialEq, Eq)]
@@ -21,8 +21,8 @@ struct Update<'a> {
 }
 
 /// Writes the reported descriptors that are newer than the map. Returns `false` if a concurrent write won.
-pub(crate) async fn copy(this: &ThisNode, system: &Group, reported: &[&Descriptor]) -> Result<bool, CallError> {
-    let map = this.system.read(system).await?.map;
+pub(crate) async fn copy(cache: &SystemPartition, system: &Group, reported: &[&Descriptor]) -> Result<bool, CallError> {
+    let map = cache.read(system).await?.map;
     let updates = updates(&map, reported.iter().copied());
     let mut writes = Vec::new();
     for Update { old, new } in updates {

@@ -41,7 +41,7 @@ pub(crate) fn own(this: &ThisNode) -> Vec<ReplicaReport> {
 /// reports are sent without the reasons.
 pub(crate) async fn add_boundaries(this: &ThisNode, reports: &mut [ReplicaReport]) {
     let report = reports.iter_mut().find(|report| report.descriptor.id == PartitionId::SYSTEM);
-    let (Some(report), Ok(system)) = (report, leading(this, PartitionId::SYSTEM)) else { return };
+    let (Some(report), Ok(system)) = (report, leading(&this.replicas, PartitionId::SYSTEM)) else { return };
     let Ok(Ok(held)) = timeout(REPORT_TIMEOUT / 2, this.system.read(&system)).await else { return };
     report.merges_unknown = held.merges_unknown;
     for pair in held.map.partitions.windows(2).skip(1) {

@@ -77,7 +77,7 @@ async fn write_if(
 /// Writes an audit row without an accompanying change. This node must lead the system partition.
 pub(crate) async fn record(this: &ThisNode, user: &str, change: &str) -> Result<(), CallError> {
     this.level.check(Level::ACCESS)?;
-    write_completed(this, &system_write::leading(this, PartitionId::SYSTEM)?, (user, change), Vec::new()).await
+    write_completed(this, &system_write::leading(&this.replicas, PartitionId::SYSTEM)?, (user, change), Vec::new()).await
 }
 
 /// Sends this node's queued audit rows to the system partition until the node stops. A row is written twice if its

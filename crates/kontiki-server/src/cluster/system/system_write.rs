@@ -7,6 +7,7 @@ use kontiki_raft::Group;
 use kontiki_storage::system;
 use kontiki_types::{Bytes, CallError, Condition, Descriptor, NodeInfo, Op, PartitionId, Read, ReadLevel, Reject, Retry, Write};
 
+use crate::state::Replicas;
 use crate::state::this_node::ThisNode;
 
 /// How long the leader waits for a quorum to confirm its leadership.
@@ -14,15 +15,15 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the system partition's group, after confirming that this node leads it and has the latest rules.
 pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
-    let system = leading(this, PartitionId::SYSTEM)?;
+    let system = leading(&this.replicas, PartitionId::SYSTEM)?;
     system.read(&ReadLevel::Linearizable, &Read::Clock, CONFIRM_TIMEOUT).await?;
     this.system.read(&system).await?;
     Ok(system)
 }
 
 /// Returns this node's replica of a partition if it is the leader.
-pub(crate) fn leading(this: &ThisNode, partition: PartitionId) -> Result<Group, CallError> {
-    let group = this.replicas.get(partition).ok_or(Retry::UnknownPartition { partition })?;
+pub(crate) fn leading(replicas: &Replicas, partition: PartitionId) -> Result<Group, CallError> {
+    let group = replicas.get(partition).ok_or(Retry::UnknownPartition { partition })?;
     if !group.is_leader() {
         return Err(Retry::NotLeader { partition, leader: group.leader() }.into());
     }

@@ -1,10 +1,12 @@
 //! This node's part in the list of problems: those that only it can see.
 
+use kontiki_raft::Loops;
 use kontiki_types::limits::NODES_EVER_MAX;
 use kontiki_types::problem::{NodeProblems, Problem, Severity, code};
 use kontiki_types::replication::odd;
-use kontiki_types::{Descriptor, NamespaceId, NodeState, PartitionId, PartitionMap};
+use kontiki_types::{Descriptor, NamespaceId, NodeId, NodeState, PartitionId, PartitionMap};
 
+use crate::state::Access;
 use crate::state::this_node::ThisNode;
 
 /// The maximum number of commands in a remedy. The next ones appear once these have been run.
@@ -17,7 +19,7 @@ pub(crate) fn own_problems(this: &ThisNode) -> NodeProblems {
     let mut problems = this.problems.of_loops();
     problems.extend(too_few_replicas(this).or_else(|| single_replicas(this)));
     problems.extend(stale_rules(this));
-    problems.extend(stopped_loops(this));
+    problems.extend(stopped_loops(&this.loops, this.node));
     problems.extend(few_node_ids(this.map.current().nodes.len()));
     problems.extend(this.problems.of_ports());
 
@@ -30,11 +32,11 @@ pub(crate) fn own_problems(this: &ThisNode) -> NodeProblems {
 }
 
 /// The message of a panic may quote a key, so only the log has it.
-fn stopped_loops(this: &ThisNode) -> Option<Problem> {
-    let names = Some(this.loops.stopped()).filter(|names| !names.is_empty())?;
-    let summary = format!("a panic has ended background work on {}: {}", this.node, names.join(", "));
+fn stopped_loops(loops: &Loops, node: NodeId) -> Option<Problem> {
+    let names = Some(loops.stopped()).filter(|names| !names.is_empty())?;
+    let summary = format!("a panic has ended background work on {node}: {}", names.join(", "));
     let remedy = "restart the node, and report the panic in its log as a bug";
-    Some(Problem::new(code::LOOP_STOPPED, Severity::Warning, summary, remedy).on(this.node))
+    Some(Problem::new(code::LOOP_STOPPED, Severity::Warning, summary, remedy).on(node))
 }
 
 fn stale_rules(this: &ThisNode) -> Option<Problem> {
@@ -64,7 +66,7 @@ fn too_few_replicas(this: &ThisNode) -> Option<Problem> {
     }
 
     let too_high = held.replication.namespaces.iter().filter(|(_, own)| **own > possible).map(|(id, _)| *id);
-    let remedy = match commands_to_set_replicas(this, possible, held.replication.cluster > possible, too_high) {
+    let remedy = match commands_to_set_replicas(&this.access, possible, held.replication.cluster > possible, too_high) {
         Some(commands) => format!("add nodes, or lower the number with {commands}"),
         None => "wait if `kontiki partitions` shows joining replicas; otherwise add nodes that have room".to_owned(),
     };
@@ -85,12 +87,12 @@ fn single_replicas(this: &ThisNode) -> Option<Problem> {
 /// Returns the commands that set the replication factor of these namespaces, and of the cluster if `with_cluster` is true.
 /// Deleted namespaces are left out, because their factor cannot be changed.
 pub(crate) fn commands_to_set_replicas(
-    this: &ThisNode,
+    access: &Access,
     replicas: u32,
     with_cluster: bool,
     namespaces: impl IntoIterator<Item = NamespaceId>,
 ) -> Option<String> {
-    let policy = this.access.policy();
+    let policy = access.policy();
     let live = namespaces.into_iter().filter_map(|id| policy.namespaces().get(id)).filter(|one| one.gone_at_ms.is_none());
     let of_namespaces = live.map(|one| format!("`kontiki replicas set {replicas} -n {}`", one.name));
     let of_cluster = with_cluster.then(|| format!("`kontiki replicas set {replicas}`"));

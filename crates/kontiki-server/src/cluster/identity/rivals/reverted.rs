@@ -15,6 +15,7 @@ use super::REQUEST_TIMEOUT;
 use crate::cluster::peers::map_sync::older_copy;
 use crate::directory::peers::{self, Remembered};
 use crate::state::this_node::ThisNode;
+use crate::state::{MapCopy, Problems, Replicas};
 
 /// How often the file PEERS is rewritten while the members only count on.
 const KEEP_EVERY: Duration = Duration::from_secs(30);
@@ -47,18 +48,18 @@ impl Reverted {
             }
         }
         for (node, status) in join_all(asked).await.into_iter().flatten() {
-            self.compare(this, node, &status);
+            self.compare(&this.map, node, &status);
         }
-        self.report(this);
+        self.report(&this.problems, &this.replicas);
         if self.older.is_empty() && !others.is_empty() && this.level.allows(Level::MEMBERSHIP) && !this.standing.is_excluded() {
             self.keep(this, &others).await;
         }
     }
 
-    fn compare(&mut self, this: &ThisNode, known: &NodeInfo, status: &NodeStatus) {
+    fn compare(&mut self, map_copy: &MapCopy, known: &NodeInfo, status: &NodeStatus) {
         let id = known.id;
         let nonce = status.node.incarnation.nonce;
-        let mut starts = this.map.remembered(id).into_iter().chain([known.incarnation]);
+        let mut starts = map_copy.remembered(id).into_iter().chain([known.incarnation]);
         let is_older = self.older.remove(&id) == Some(nonce)
             || (status.node.store == known.store && starts.any(|start| status.is_older_copy_of(start)));
         self.older.extend((is_older && status.fault.is_none()).then_some((id, nonce)));
@@ -80,9 +81,9 @@ impl Reverted {
         }
     }
 
-    fn report(&self, this: &ThisNode) {
+    fn report(&self, problems: &Problems, replicas: &Replicas) {
         let older = self.older.keys().copied().map(older_copy);
-        let led = this.replicas.all().into_iter().filter(|group| group.is_leader());
+        let led = replicas.all().into_iter().filter(|group| group.is_leader());
         let forgetful: BTreeMap<_, _> = led
             .flat_map(|group| {
                 // The leader remembers a follower for its whole term, even after the follower was replaced.
@@ -94,6 +95,6 @@ impl Reverted {
             let remedy = "stop it, move its data directory away, and start it with an empty directory";
             Problem::new(code::NODE_DISTRUSTED, Severity::Warning, summary, remedy).on(node)
         });
-        this.problems.note("reverted", older.chain(forgetful));
+        problems.note("reverted", older.chain(forgetful));
     }
 }

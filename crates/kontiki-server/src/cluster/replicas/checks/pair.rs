@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{LOOK_EVERY, is_damaged, remove};
 use crate::state::this_node::ThisNode;
+use crate::state::{KnownPeers, MapCopy};
 
 /// How long the usual repair, which keeps two copies throughout, has to add a third replica.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
@@ -27,7 +28,7 @@ pub(super) async fn run(this: &ThisNode) {
         stuck_since.retain(|partition, _| stuck.iter().any(|group| group.partition() == *partition));
         for group in stuck {
             // Once the wait has begun, it goes on if one node recovers, because the planner may keep offering replicas to the other.
-            if has_two_to_repair(this) {
+            if has_two_to_repair(&this.map, &this.peers) {
                 stuck_since.entry(group.partition()).or_insert_with(Instant::now);
             }
             if stuck_since.get(&group.partition()).is_some_and(|since| since.elapsed() >= REPAIR_TIMEOUT)
@@ -41,18 +42,18 @@ pub(super) async fn run(this: &ThisNode) {
 }
 
 /// Whether two nodes are damaged that can recover. One that holds the only replica of a partition cannot.
-fn has_two_to_repair(this: &ThisNode) -> bool {
-    let map = this.map.current();
+fn has_two_to_repair(map_copy: &MapCopy, peers: &KnownPeers) -> bool {
+    let map = map_copy.current();
     let is_sole =
         |node| map.partitions.iter().any(|one| one.replicas.iter().all(|replica| replica.node == node || !replica.votes()));
-    map.nodes.iter().filter(|node| is_damaged(this, node.id) && !is_sole(node.id)).count() >= 2
+    map.nodes.iter().filter(|node| is_damaged(peers, node.id) && !is_sole(node.id)).count() >= 2
 }
 
 /// Returns the other of two voters if its node is damaged, and no sound node is getting a replica.
 fn damaged_partner(this: &ThisNode, descriptor: &Descriptor) -> Option<ReplicaId> {
     let others = || descriptor.replicas.iter().filter(|replica| replica.node != this.node);
     let [partner] = others().filter(|replica| replica.votes()).collect::<Vec<_>>()[..] else { return None };
-    let are_damaged = others().all(|replica| is_damaged(this, replica.node));
+    let are_damaged = others().all(|replica| is_damaged(&this.peers, replica.node));
     (are_damaged && partner.role == Role::Voter && !this.fitness.own().is_damaged).then_some(partner.id)
 }
 

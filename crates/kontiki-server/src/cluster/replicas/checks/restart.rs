@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use kontiki_client::backoff;
 use kontiki_raft::Group;
-use kontiki_types::{Bytes, CallError, Level, PartitionId};
+use kontiki_types::{Bytes, CallError, Level, NodeId, PartitionId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::span::{self, Pace, URGENT, is_urgent};
+use crate::state::KnownPeers;
 use crate::state::this_node::ThisNode;
 
 /// The polling interval. It is short, because placement soon moves leaderships to a node that has started later.
@@ -55,7 +56,7 @@ pub(super) async fn run(this: &ThisNode) {
             let starts = restarted.contains_key(&partition);
             // Start all rounds before the first span, which may take seconds.
             let is_due = || is_urgent(&group.reader().check_state()) && !is_starting(this, &restarted, &failed);
-            if !(starts || (is_due() && all_voters_respond(this, &group))) {
+            if !(starts || (is_due() && all_voters_respond(this.node, &this.peers, &group))) {
                 continue;
             }
 
@@ -87,10 +88,10 @@ fn is_starting(this: &ThisNode, restarted: &BTreeMap<PartitionId, u64>, failed: 
     untried.any(|partition| this.replicas.get(*partition).is_some_and(|group| group.is_leader()))
 }
 
-fn all_voters_respond(this: &ThisNode, group: &Group) -> bool {
-    let answered = this.peers.answered();
+fn all_voters_respond(node: NodeId, peers: &KnownPeers, group: &Group) -> bool {
+    let answered = peers.answered();
     let descriptor = group.descriptor();
-    let mut others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != this.node);
+    let mut others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != node);
     others.all(|replica| answered.get(&replica.node) == Some(&true))
 }
 
