@@ -13,6 +13,7 @@ use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use self::access::AccessMetrics;
@@ -71,6 +72,15 @@ struct PartitionLabels {
 
 type PartitionGauge = Family<PartitionLabels, Gauge<u64, AtomicU64>>;
 type NodeGauge = Gauge<u64, AtomicU64>;
+
+/// A histogram of durations with `BUCKETS` buckets. The first ends at `FIRST_US`, and each further one `FACTOR` times later.
+struct Durations<const FIRST_US: u32, const FACTOR: u32, const BUCKETS: u16>(Histogram);
+
+impl<const FIRST_US: u32, const FACTOR: u32, const BUCKETS: u16> Default for Durations<FIRST_US, FACTOR, BUCKETS> {
+    fn default() -> Self {
+        Self(Histogram::new(exponential_buckets(f64::from(FIRST_US) / 1e6, FACTOR.into(), BUCKETS)))
+    }
+}
 
 /// The counters of one node. Each feature updates its own group.
 #[derive(Default)]

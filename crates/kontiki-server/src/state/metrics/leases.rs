@@ -7,35 +7,24 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
+
+use super::Durations;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct How {
     how: &'static str,
 }
 
+#[derive(Default)]
 pub(crate) struct LeaseMetrics {
     pub(crate) leases: Gauge,
     pub(crate) renewals: Counter,
     pub(crate) stood: Counter<f64, AtomicU64>,
     ended: Family<How, Counter>,
     keys_expired: Counter,
-    late: Histogram,
-}
-
-impl Default for LeaseMetrics {
-    fn default() -> Self {
-        // The buckets span 50 ms to 6 s.
-        Self {
-            leases: Default::default(),
-            renewals: Default::default(),
-            stood: Default::default(),
-            ended: Default::default(),
-            keys_expired: Default::default(),
-            late: Histogram::new(exponential_buckets(0.05, 2.0, 8)),
-        }
-    }
+    /// The buckets span 50 ms to 6 s.
+    late: Durations<50_000, 2, 8>,
 }
 
 impl LeaseMetrics {
@@ -47,7 +36,7 @@ impl LeaseMetrics {
         registry.register("keys_expired", "Keys with a TTL that this node has expired", self.keys_expired.clone());
         let help =
             "Lease clock time from a lease's deadline to the log entry that expired it, for the earliest lease of each entry";
-        registry.register_with_unit("lease_late", help, Unit::Seconds, self.late.clone());
+        registry.register_with_unit("lease_late", help, Unit::Seconds, self.late.0.clone());
         let help = "Time for which the lease clock stopped while this node was leader: the process was paused, or had no quorum";
         registry.register_with_unit("led_time_stood", help, Unit::Seconds, self.stood.clone());
     }
@@ -55,7 +44,7 @@ impl LeaseMetrics {
     pub(crate) fn expired(&self, leases: u64, keys: u64, late: Option<Duration>) {
         self.ended.get_or_create(&How { how: "expired" }).inc_by(leases);
         self.keys_expired.inc_by(keys);
-        late.iter().for_each(|late| self.late.observe(late.as_secs_f64()));
+        late.iter().for_each(|late| self.late.0.observe(late.as_secs_f64()));
     }
 
     pub(crate) fn followed(&self, remote_leases: u64) {

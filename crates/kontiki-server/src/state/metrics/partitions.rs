@@ -9,10 +9,9 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use super::{NodeGauge, PartitionGauge, PartitionLabels};
+use super::{Durations, NodeGauge, PartitionGauge, PartitionLabels};
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct SplitLabels {
@@ -24,6 +23,7 @@ struct MergeLabels {
     end: &'static str,
 }
 
+#[derive(Default)]
 pub(crate) struct PartitionMetrics {
     size_bytes: PartitionGauge,
     size_unverified: PartitionGauge,
@@ -32,27 +32,10 @@ pub(crate) struct PartitionMetrics {
     hot_without_split_key: PartitionGauge,
     splits: Family<SplitLabels, Counter>,
     merges: Family<MergeLabels, Counter>,
-    child_starts: Histogram,
+    /// The buckets span 0.5 ms to 16 s.
+    child_starts: Durations<500, 2, 16>,
     children_waiting: NodeGauge,
     write_window: NodeGauge,
-}
-
-impl Default for PartitionMetrics {
-    fn default() -> Self {
-        Self {
-            size_bytes: Family::default(),
-            size_unverified: Family::default(),
-            stored_bytes: Family::default(),
-            load_ratio: Family::default(),
-            hot_without_split_key: Family::default(),
-            splits: Family::default(),
-            merges: Family::default(),
-            // The buckets span 0.5 ms to 16 s.
-            child_starts: Histogram::new(exponential_buckets(0.000_5, 2.0, 16)),
-            children_waiting: Gauge::default(),
-            write_window: Gauge::default(),
-        }
-    }
 }
 
 impl PartitionMetrics {
@@ -70,7 +53,7 @@ impl PartitionMetrics {
         registry.register("partition_splits", "Splits that this node has ordered, by reason", self.splits.clone());
         registry.register("partition_merges", "Merges that this node has driven, by outcome", self.merges.clone());
         let help = "Time from applying a split until the new partition has a leader";
-        registry.register_with_unit("partition_birth", help, Unit::Seconds, self.child_starts.clone());
+        registry.register_with_unit("partition_birth", help, Unit::Seconds, self.child_starts.0.clone());
         registry.register(
             "births_waiting",
             "Replicas that a split has made and that are not open yet",
@@ -93,7 +76,7 @@ impl PartitionMetrics {
     /// Records how long each new partition took to get a leader, for the splits since the last call. `waiting` is the number of
     /// new partitions that have yet to be opened.
     pub(crate) fn child_starts(&self, took: &[Duration], waiting: usize) {
-        took.iter().for_each(|took| self.child_starts.observe(took.as_secs_f64()));
+        took.iter().for_each(|took| self.child_starts.0.observe(took.as_secs_f64()));
         self.children_waiting.set(waiting as u64);
     }
 

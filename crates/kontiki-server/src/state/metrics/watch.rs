@@ -9,37 +9,25 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
+
+use super::Durations;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Reason {
     reason: &'static str,
 }
 
+#[derive(Default)]
 pub(crate) struct WatchMetrics {
     pub(crate) watches: Gauge,
     pub(crate) events: Counter,
     pub(crate) pages: Counter,
-    lag: Histogram,
+    /// The buckets span 1 ms to a minute.
+    lag: Durations<1000, 4, 9>,
     ended: Family<Reason, Counter>,
     event_buffer_bytes: Gauge,
     closed_behind: Gauge<f64, AtomicU64>,
-}
-
-impl Default for WatchMetrics {
-    fn default() -> Self {
-        // The buckets span 1 ms to a minute.
-        Self {
-            watches: Default::default(),
-            events: Default::default(),
-            pages: Default::default(),
-            lag: Histogram::new(exponential_buckets(0.001, 4.0, 9)),
-            ended: Default::default(),
-            event_buffer_bytes: Default::default(),
-            closed_behind: Default::default(),
-        }
-    }
 }
 
 impl WatchMetrics {
@@ -48,7 +36,7 @@ impl WatchMetrics {
         registry.register("watch_events", "Events delivered, counted for each watch", self.events.clone());
         registry.register("watch_pages", "Pages of events that were read from the engine, not from memory", self.pages.clone());
         let help = "Time from the version of a page's last event to its reading, by wall clocks";
-        registry.register_with_unit("watch_lag", help, Unit::Seconds, self.lag.clone());
+        registry.register_with_unit("watch_lag", help, Unit::Seconds, self.lag.0.clone());
         registry.register("watch_ended", "Watches that a replica has ended, by reason", self.ended.clone());
         registry.register(
             "tail_bytes",
@@ -60,7 +48,7 @@ impl WatchMetrics {
     }
 
     pub(crate) fn lag(&self, lag: Duration) {
-        self.lag.observe(lag.as_secs_f64());
+        self.lag.0.observe(lag.as_secs_f64());
     }
 
     pub(crate) fn ended(&self, why: &CallError) {
