@@ -103,8 +103,8 @@ const PUBLIC: [&str; 3] =
 /// Authorizes each gRPC call by its method before passing it to a service.
 #[derive(Clone)]
 pub(crate) struct Gate {
-    this: ThisNode,
-    routes: Routes,
+    pub(super) this: ThisNode,
+    pub(super) routes: Routes,
 }
 
 type GateFuture = Either<<Routes as Service<Request<Body>>>::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
@@ -114,10 +114,6 @@ fn refuse(status: Status) -> GateFuture {
 }
 
 impl Gate {
-    pub(crate) fn new(this: ThisNode, routes: Routes) -> Self {
-        Self { this, routes }
-    }
-
     fn pass_public(&mut self, request: Request<Body>) -> GateFuture {
         let link = super::origin(request.extensions()).link;
         let Some(stranger) = link.filter(|link| self.this.access.is_closed() && link.admitted.get().is_none()) else {

@@ -38,7 +38,7 @@ use tonic_health::server::HealthReporter;
 
 use super::routes::Routes;
 use crate::local::Local;
-use crate::services::{Gate, KvService, Metered, NodeService, PeerService, Relay, only_this_cluster, only_this_founded_cluster};
+use crate::services::{Gate, KvService, NodeService, PeerService, Relay, only_this_cluster, only_this_founded_cluster};
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
@@ -85,28 +85,23 @@ impl Services {
 
         let pinned =
             PinnedServer::new(KvService::new(local.clone(), client.clone())).max_decoding_message_size(LOG_RECORD_BYTES_MAX);
-        let pinned = Relay::new(Metered::new(pinned, this.buffers.as_ref()), this.clone(), peers.clone());
+        let pinned = Relay::new(pinned, &this, &peers);
         let service = NodeService { local, client };
-        let access = AccessServer::new(service.clone());
-        let access = Relay::new(Metered::new(access, this.buffers.as_ref()), this.clone(), peers.clone());
-        let partitioning = PartitioningServer::new(service.clone());
-        let partitioning = Relay::new(Metered::new(partitioning, this.buffers.as_ref()), this.clone(), peers.clone());
+        let access = Relay::new(AccessServer::new(service.clone()), &this, &peers);
+        let partitioning = Relay::new(PartitioningServer::new(service.clone()), &this, &peers);
 
         let watch = WatchServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let watch = Relay::new(Metered::new(watch, this.buffers.as_ref()), this.clone(), peers.clone());
-        let leases = LeasesServer::new(service.clone());
-        let leases = Relay::new(Metered::new(leases, this.buffers.as_ref()), this.clone(), peers.clone());
-        let namespaces = NamespacesServer::new(service.clone());
-        let namespaces = Relay::new(Metered::new(namespaces, this.buffers.as_ref()), this.clone(), peers.clone());
+        let watch = Relay::new(watch, &this, &peers);
+        let leases = Relay::new(LeasesServer::new(service.clone()), &this, &peers);
+        let namespaces = Relay::new(NamespacesServer::new(service.clone()), &this, &peers);
         let cluster = ClusterServer::new(service.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
 
-        let kv = Relay::new(Metered::new(kv, this.buffers.as_ref()), this.clone(), peers.clone());
-        let cluster = Relay::new(Metered::new(cluster, this.buffers.as_ref()), this.clone(), peers.clone());
-        let diagnostics = DiagnosticsServer::new(service);
-        let diagnostics = Relay::new(Metered::new(diagnostics, this.buffers.as_ref()), this.clone(), peers.clone());
-        let peer = PeerServer::new(PeerService::new(this.clone(), peers))
+        let kv = Relay::new(kv, &this, &peers);
+        let cluster = Relay::new(cluster, &this, &peers);
+        let diagnostics = Relay::new(DiagnosticsServer::new(service), &this, &peers);
+        let peer = PeerServer::new(PeerService { this: this.clone(), peers })
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
         let routes = Routes::default()
@@ -125,7 +120,7 @@ impl Services {
             .with(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()));
 
         let http2 = this.buffers.as_ref().map_or(Http2::NODE, |buffers| Http2::NODE.within(buffers.window_bytes));
-        Ok(Self { gate: Gate::new(this, routes), health, http2 })
+        Ok(Self { gate: Gate { this, routes }, health, http2 })
     }
 
     /// Serves until `stopped` is cancelled, and then until the calls in flight have finished or the connections are closed.

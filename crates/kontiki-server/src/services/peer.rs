@@ -27,16 +27,11 @@ mod answers;
 
 /// `kontiki.v1.Peer`.
 pub(crate) struct PeerService {
-    this: ThisNode,
-    peers: Arc<Peers>,
+    pub(super) this: ThisNode,
+    pub(super) peers: Arc<Peers>,
 }
 
 impl PeerService {
-    /// Serves this node's replicas.
-    pub(crate) fn new(this: ThisNode, peers: Arc<Peers>) -> Self {
-        Self { this, peers }
-    }
-
     fn sender<T>(&self, request: &Request<T>) -> Sender {
         let origin = origin(request.extensions());
         if let Some(link) = &origin.link {

@@ -35,6 +35,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::server::NamedService;
 
+use super::Metered;
 use crate::state::paused::PausedStreams;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
@@ -50,10 +51,10 @@ pub(crate) struct Relay<S> {
     peers: Arc<Peers>,
 }
 
-impl<S> Relay<S> {
-    /// Serves this node's calls with `service`, and forwards the others over `peers`.
-    pub(crate) fn new(service: S, this: ThisNode, peers: Arc<Peers>) -> Self {
-        Self { service, this, peers }
+impl<S> Relay<Metered<S>> {
+    /// Serves this node's calls with `service`, within the memory budget, and forwards the others over `peers`.
+    pub(crate) fn new(service: S, this: &ThisNode, peers: &Arc<Peers>) -> Self {
+        Self { service: Metered::new(service, this.buffers.as_ref()), this: this.clone(), peers: peers.clone() }
     }
 }
 
