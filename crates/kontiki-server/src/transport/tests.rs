@@ -13,7 +13,7 @@ use super::*;
 use crate::base::env::Env;
 use crate::transport::incoming::Incoming;
 
-fn envelope() -> Envelope {
+pub(super) fn envelope() -> Envelope {
     Envelope {
         cluster: ClusterId([1; 16]),
         from_node: NodeId(1),
@@ -55,24 +55,27 @@ fn a_refusal_means_the_same_on_both_sides() {
     }
 }
 
-/// A node that reads no entries.
-struct Slow;
+pub(super) type CallAnswers = BoxStream<'static, Result<v1::PeerAnswers, Status>>;
+
+/// A mock peer that maps the calls to responses with this function, and reads no entries.
+pub(super) struct Played(pub fn(Streaming<v1::PeerCalls>) -> CallAnswers);
+
+pub(super) fn echo(call: v1::PeerCall) -> v1::PeerAnswer {
+    v1::PeerAnswer { number: call.number, outcome: call.message.map(|message| Outcome::Message(*message)) }
+}
+
+fn echo_all(calls: Streaming<v1::PeerCalls>) -> CallAnswers {
+    calls.map(|calls| Ok(v1::PeerAnswers { answers: calls?.calls.into_iter().map(echo).collect() })).boxed()
+}
 
 #[tonic::async_trait]
-impl Peer for Slow {
-    type ConverseStream = BoxStream<'static, Result<v1::PeerAnswers, Status>>;
+impl Peer for Played {
+    type ConverseStream = CallAnswers;
     type AppendStream = BoxStream<'static, Result<v1::Envelope, Status>>;
     type SnapshotStream = Self::AppendStream;
 
     async fn converse(&self, request: Request<Streaming<v1::PeerCalls>>) -> Result<Response<Self::ConverseStream>, Status> {
-        let answers = request.into_inner().map(|calls| {
-            let answer = |call: v1::PeerCall| v1::PeerAnswer {
-                number: call.number,
-                outcome: call.message.map(|message| Outcome::Message(*message)),
-            };
-            Ok(v1::PeerAnswers { answers: calls?.calls.into_iter().map(answer).collect() })
-        });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(self.0(request.into_inner())))
     }
 
     async fn append(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
@@ -116,7 +119,7 @@ async fn heartbeats_do_not_wait_behind_entries_that_a_follower_does_not_read() {
     let serving = tonic::transport::Server::builder()
         .initial_stream_window_size(Http2::NODE.stream_window_bytes)
         .initial_connection_window_size(Http2::NODE.connection_window_bytes)
-        .add_service(PeerServer::new(Slow).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
+        .add_service(PeerServer::new(Played(echo_all)).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
         .serve_with_incoming(Incoming::new(listener, None, u64::MAX, cut.clone()).into_stream());
     let serving = tokio::spawn(serving);
     let peers = Peers::new(Arc::new(MapCopy::new(vec![(to, addr)])), Arc::new(TcpDial), mpsc::channel(1).0);

@@ -175,11 +175,10 @@ fn known_to_all(map: &PartitionMap, answers: &[&NodeStatus]) -> (Level, Option<S
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use kontiki_types::{ClusterId, Incarnation, NodeId, NodeInfo, NodeState, StoreId};
+    use kontiki_types::{Incarnation, NodeId, NodeInfo, NodeState, StoreId};
 
     use super::*;
+    use crate::cluster::system::survey::tests::status;
 
     fn node(id: u8) -> NodeInfo {
         let store = Some(StoreId([id; 16]));
@@ -188,25 +187,7 @@ mod tests {
     }
 
     fn knows(node: NodeInfo, level: u8) -> NodeStatus {
-        NodeStatus {
-            node,
-            cluster: ClusterId::default(),
-            cluster_name: String::new(),
-            version: "0.1.0".to_owned(),
-            uptime_ms: 0,
-            ready: true,
-            partitions: Vec::new(),
-            log_bytes: 0,
-            data_bytes: 0,
-            fault: None,
-            fsync_us: 0,
-            round_trips_us: BTreeMap::new(),
-            known_level: Level(level),
-            cluster_level: Level::FIRST,
-            earlier_starts: Vec::new(),
-            replicas: 0,
-            access: Default::default(),
-        }
+        NodeStatus { version: "0.1.0".to_owned(), known_level: Level(level), ..status(&node) }
     }
 
     #[test]

@@ -522,10 +522,7 @@ mod tests {
     use kontiki_types::Incarnation;
 
     use super::*;
-
-    fn node(id: u64, addr: &str) -> NodeInfo {
-        NodeInfo { id: NodeId(id), addr: addr.to_owned(), ..NodeInfo::default() }
-    }
+    use crate::cluster::system::survey::tests::node;
 
     #[test]
     fn a_start_that_is_counted_on_holds_nothing_up() {

@@ -87,16 +87,16 @@ pub(crate) fn newest_descriptors<'a>(answers: impl Iterator<Item = &'a NodeStatu
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use kontiki_types::{Incarnation, Level, StoreId};
 
     use super::*;
 
-    fn node(id: u64, addr: &str) -> NodeInfo {
+    pub(crate) fn node(id: u64, addr: &str) -> NodeInfo {
         NodeInfo { id: NodeId(id), addr: addr.to_owned(), ..NodeInfo::default() }
     }
 
-    fn status(of: &NodeInfo) -> NodeStatus {
+    pub(crate) fn status(of: &NodeInfo) -> NodeStatus {
         NodeStatus {
             node: of.clone(),
             cluster: Default::default(),

@@ -2,63 +2,21 @@
 
 use std::future::ready;
 
-use futures::StreamExt;
-use futures::stream::{self, BoxStream};
+use futures::{StreamExt, stream};
 use hyper_util::rt::TokioIo;
-use kontiki_proto::v1::peer_server::{Peer, PeerServer};
+use kontiki_proto::v1::peer_server::PeerServer;
 use kontiki_raft::Refusal;
-use kontiki_types::partition::Incarnation;
-use kontiki_types::{ClusterId, Level, PartitionId, ReplicaId, StoreId};
 use tonic::transport::{Endpoint, Server};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::*;
-
-type Answers = BoxStream<'static, Result<v1::PeerAnswers, Status>>;
+use crate::transport::tests::{CallAnswers, Played, echo, envelope};
 
 /// Every call in these tests gets a response or an error sooner than this.
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// A mock peer that maps the calls to responses with this function.
-struct Played(fn(Streaming<v1::PeerCalls>) -> Answers);
-
-#[tonic::async_trait]
-impl Peer for Played {
-    type ConverseStream = Answers;
-    type AppendStream = BoxStream<'static, Result<v1::Envelope, Status>>;
-    type SnapshotStream = Self::AppendStream;
-
-    async fn converse(&self, request: Request<Streaming<v1::PeerCalls>>) -> Result<Response<Answers>, Status> {
-        Ok(Response::new(self.0(request.into_inner())))
-    }
-
-    async fn append(&self, _: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
-        Err(Status::unimplemented("not played"))
-    }
-
-    async fn snapshot(&self, _: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {
-        Err(Status::unimplemented("not played"))
-    }
-
-    async fn open_replica(&self, _: Request<v1::OpenReplicaRequest>) -> Result<Response<v1::OpenReplicaResponse>, Status> {
-        Err(Status::unimplemented("not played"))
-    }
-
-    async fn rules(&self, _: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
-        Err(Status::unimplemented("not asked"))
-    }
-
-    async fn record(&self, _: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
-        Err(Status::unimplemented("not asked"))
-    }
-
-    async fn ping(&self, _: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
-        Err(Status::unimplemented("not played"))
-    }
-}
-
 /// Opens a stream to a mock peer in this process.
-async fn line_to(played: fn(Streaming<v1::PeerCalls>) -> Answers) -> MultiplexedStream {
+async fn line_to(played: fn(Streaming<v1::PeerCalls>) -> CallAnswers) -> MultiplexedStream {
     let (near, far) = tokio::io::duplex(64 * 1024);
     let connections = stream::iter([Ok::<_, std::io::Error>(far)]).chain(stream::pending());
     tokio::spawn(Server::builder().add_service(PeerServer::new(Played(played))).serve_with_incoming(connections));
@@ -69,32 +27,12 @@ async fn line_to(played: fn(Streaming<v1::PeerCalls>) -> Answers) -> Multiplexed
 }
 
 fn message(payload: &'static str) -> Envelope {
-    Envelope {
-        cluster: ClusterId([1; 16]),
-        from_node: NodeId(1),
-        from_store: StoreId::default(),
-        from_incarnation: Incarnation::UNKNOWN,
-        from_level: Level::FIRST,
-        to_node: NodeId(2),
-        to_store: StoreId::default(),
-        to_incarnation: Incarnation::UNKNOWN,
-        partition: PartitionId(1),
-        from_replica: ReplicaId(1),
-        to_replica: ReplicaId(2),
-        kind: 1,
-        format: 1,
-        payload: payload.into(),
-        attachments: Vec::new(),
-    }
+    Envelope { payload: payload.into(), ..envelope() }
 }
 
 /// The calls of a stream, one after the other.
 fn one_by_one(calls: Streaming<v1::PeerCalls>) -> impl Stream<Item = v1::PeerCall> + Send + 'static {
     calls.flat_map(|message| stream::iter(message.expect("readable").calls))
-}
-
-fn echo(call: v1::PeerCall) -> v1::PeerAnswer {
-    v1::PeerAnswer { number: call.number, outcome: call.message.map(|message| Outcome::Message(*message)) }
 }
 
 #[tokio::test]
