@@ -10,14 +10,12 @@ use kontiki_server::{Node, NodeOptions};
 use kontiki_types::pinned::{Call, Change, Freshness, NO_LEASE, Op, PinnedStep, Put, Query, Range};
 use kontiki_types::{CallError, KeyRange, NamespaceId, PartitionId, Read, ReadLevel, Retry, key};
 
-use crate::{PATIENCE, channel, eventually, stop, three_options};
+use crate::{PATIENCE, all_ready, channel, eventually, stop, three_options};
 
 async fn start(root: &std::path::Path) -> Vec<Node> {
     let options = three_options(root).into_iter().map(|options| NodeOptions { partitions: 1, ..options });
     let nodes = try_join_all(options.map(Node::start)).await.expect("all start");
-    for node in &nodes {
-        node.ready(PATIENCE).await.expect("ready");
-    }
+    all_ready(&nodes).await;
     nodes
 }
 

@@ -8,7 +8,7 @@ use kontiki_client::{ChangesOptions, Client, ScanOptions, WriteBatch};
 use kontiki_server::{HistoryOptions, Node, NodeOptions, RocksOptions};
 use kontiki_types::{ErrorKind, NodeId, ReadLevel, Version};
 
-use crate::{PATIENCE, eventually, free_addrs};
+use crate::{PATIENCE, all_ready, eventually, free_addrs};
 
 const KEYS: u64 = 20;
 const VALUE_BYTES: usize = 16 * 1024;
@@ -111,9 +111,7 @@ async fn every_replica_gives_back_the_room_of_what_was_overwritten() {
     });
 
     let nodes = futures::future::join_all(started).await;
-    for node in &nodes {
-        node.ready(PATIENCE).await.expect("ready");
-    }
+    all_ready(&nodes).await;
 
     let client = Client::connect(members.iter().map(|(_, addr)| addr.clone())).await.expect("connects");
     let early = overwrite(&client).await;

@@ -11,7 +11,7 @@ use kontiki_types::ErrorKind;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, timeout};
 
-use crate::{PATIENCE, free_addrs, start_registered, start_when_free, stop, three_options};
+use crate::{PATIENCE, all_ready, free_addrs, start_registered, start_when_free, stop, three_options};
 
 /// The time limit for results that should be immediate, even on a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(1);
@@ -82,9 +82,7 @@ async fn a_client_of_one_stopped_node_of_three_goes_on_with_the_others() {
         nodes.push(Node::start(options).await.expect("starts"));
     }
 
-    for node in &nodes {
-        node.ready(PATIENCE).await.expect("ready");
-    }
+    all_ready(&nodes).await;
 
     let stopped = nodes.remove(0);
     let client = stopped.client();

@@ -101,6 +101,13 @@ async fn start_registered(options: &[NodeOptions]) -> Vec<Node> {
     nodes
 }
 
+/// Waits until all nodes are ready.
+async fn all_ready(nodes: &[Node]) {
+    for node in nodes {
+        node.ready(PATIENCE).await.expect("ready");
+    }
+}
+
 /// Stops nodes, all at the same time.
 async fn stop(nodes: impl IntoIterator<Item = Node>) {
     let stopping = nodes.into_iter().map(|node| async move { node.stop().await });

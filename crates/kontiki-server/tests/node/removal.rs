@@ -11,7 +11,7 @@ use kontiki_storage::schema::Key;
 use kontiki_types::{Error, ErrorKind, NodeId, PartitionId};
 
 use crate::disks::Simulated;
-use crate::{PATIENCE, eventually, stop, three_options};
+use crate::{PATIENCE, all_ready, eventually, stop, three_options};
 
 /// Returns the options of three members with balancing disabled.
 fn still_options(root: &Path) -> Vec<NodeOptions> {
@@ -23,9 +23,7 @@ fn still_options(root: &Path) -> Vec<NodeOptions> {
 async fn start(options: &[NodeOptions], third: &Simulated) -> Vec<Node> {
     let starts = options.iter().zip([Env::production(), Env::production(), third.env()]);
     let nodes = try_join_all(starts.map(|(options, env)| Node::start_in(env, options.clone()))).await.expect("all start");
-    for node in &nodes {
-        node.ready(PATIENCE).await.expect("ready");
-    }
+    all_ready(&nodes).await;
     eventually("all are registered", async || {
         nodes[0]
             .client()

@@ -15,7 +15,7 @@ use kontiki_types::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::sleep;
 
-use crate::{PATIENCE, eventually, leading, stop, three_options};
+use crate::{all_ready, eventually, leading, stop, three_options};
 
 /// The one-way delay of a slow link. A round trip takes twice as long, which is far above the minimum latency at which a node can
 /// count as slow.
@@ -86,9 +86,7 @@ async fn a_node_behind_a_slow_line_leads_nothing_until_the_line_is_good() {
     for (at, options) in three_options(root.path()).into_iter().enumerate() {
         nodes.push(start(options, (at == 2).then(|| slow.clone())).await);
     }
-    for node in &nodes {
-        node.ready(PATIENCE).await.expect("ready");
-    }
+    all_ready(&nodes).await;
     leading("each node leads something", &nodes, |led| led.iter().all(|count| *count > 0)).await;
     slow.store(true, Ordering::Relaxed);
     leading("the node behind the slow line leads nothing", &nodes, |led| led[2] == 0).await;
@@ -128,9 +126,7 @@ async fn a_node_whose_disk_was_slow_leads_again_though_nothing_is_written() {
         nodes.push(Node::start_in(env, options).await.expect("starts"));
     }
 
-    for node in &nodes {
-        node.ready(PATIENCE).await.expect("ready");
-    }
+    all_ready(&nodes).await;
 
     leading("each node leads something", &nodes, |led| led.iter().all(|count| *count > 0)).await;
     slower_ms.store(60, Ordering::Relaxed);

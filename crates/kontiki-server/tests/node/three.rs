@@ -15,13 +15,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use crate::{PATIENCE, channel, eventually, free_addrs, http_get, leading, start_when_free, stop, three_options};
+use crate::{PATIENCE, all_ready, channel, eventually, free_addrs, http_get, leading, start_when_free, stop, three_options};
 
 pub(crate) async fn start(options: &[NodeOptions]) -> Vec<Node> {
     let nodes = try_join_all(options.iter().cloned().map(Node::start)).await.expect("all start");
-    for node in &nodes {
-        node.ready(PATIENCE).await.expect("ready");
-    }
+    all_ready(&nodes).await;
     nodes
 }
 

@@ -103,7 +103,7 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
 
         if let Some(groups) = this.replicas.groups() {
             this.metrics.partitions.child_starts(&groups.take_birth_times(), groups.births_waiting());
-            this.metrics.partitions.write_window(groups.widest_window());
+            this.metrics.partitions.write_window.set(groups.widest_window() as u64);
         }
     }
 }

@@ -35,7 +35,8 @@ pub(crate) struct PartitionMetrics {
     /// The buckets span 0.5 ms to 16 s.
     child_starts: Durations<500, 2, 16>,
     children_waiting: NodeGauge,
-    write_window: NodeGauge,
+    /// The widest window of write batches among this node's leaders.
+    pub(crate) write_window: NodeGauge,
 }
 
 impl PartitionMetrics {
@@ -78,11 +79,6 @@ impl PartitionMetrics {
     pub(crate) fn child_starts(&self, took: &[Duration], waiting: usize) {
         took.iter().for_each(|took| self.child_starts.0.observe(took.as_secs_f64()));
         self.children_waiting.set(waiting as u64);
-    }
-
-    /// Records the widest window of write batches among this node's leaders.
-    pub(crate) fn write_window(&self, batches: usize) {
-        self.write_window.set(batches as u64);
     }
 
     /// Records the size and load of a partition, or removes them if `figures` is `None`.
