@@ -1,7 +1,12 @@
 //! The list of a node's background loops. Each runs until the node stops, or until its work is done. One that panics is listed as
 //! a problem under its name.
 //!
-//! A loop takes the owners that it uses (`state`). One that needs more than a few of them takes the whole bundle, `this`.
+//! A loop takes the owners that it uses (`state`), singly or in a struct of its own. These take the whole bundle, `this`:
+//!
+//! - Placement, reconciling, namespaces, replica checks, unfit replicas, founding, and second clusters use most of the node.
+//! - The audit log and the invitations after a restore write audit rows, with the code that serves administrative calls.
+//! - Access rules, pings, and the measurements of partitions and disk space use six owners or more. The last three also use
+//!   `fitness` or `meters`, which the bundle holds inline for the sake of gets and puts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,10 +89,13 @@ impl Loops<'_> {
         let options = &settings.options;
         let dir = &member.dir;
         let all_clients = || [clients.host.clone(), clients.services.clone(), clients.steps.clone()];
+        let of_callers = [clients.host.clone(), clients.services.clone()];
+
         let fetcher = owners!(this, Fetcher { own, map, network, peers, problems });
         let readmission = owners!(this, Readmission { own, standing, map, network, disk });
         let changer =
             membership::Changer { own: own.clone(), map: map.clone(), network: network.clone(), transport: transport.clone() };
+
         vec![
             loops.spawn(
                 "detecting failed peers",
@@ -116,13 +124,7 @@ impl Loops<'_> {
             self.spawn("awaiting readmission", readmission.run(dir.clone(), member.rejoins)),
             loops.spawn(
                 "verifying this node's address",
-                own_address::run(
-                    own.clone(),
-                    standing.clone(),
-                    map.clone(),
-                    network.clone(),
-                    [clients.host.clone(), clients.services.clone()],
-                ),
+                own_address::run(own.clone(), standing.clone(), map.clone(), network.clone(), of_callers),
             ),
             loops.spawn("fetching the map", map_sync::run(fetcher, replicas.clone(), stopping.clone())),
             self.spawn("notifying clients of splits", map_sync::inform(map.clone(), all_clients())),
@@ -158,6 +160,8 @@ impl Loops<'_> {
             gathers_leaders: options.balance && !spreads_leaders,
             is_list_plain: settings.is_list_plain,
         };
+        let configured = || address_discovery::configured_addrs(options);
+
         let fetcher = owners!(this, Fetcher { own, map, network, peers, problems });
         let readiness = owners!(this, Readiness { own, map, network, replicas, system });
         let resolver = owners!(this, Resolver { replicas, network, transactions, metrics });
@@ -179,13 +183,13 @@ impl Loops<'_> {
                 "inviting members after a restore",
                 restored::invite(this.clone(), options.members.clone(), options.node_id),
             ),
-            self.spawn("detecting second clusters", rivals::watch(this.clone(), address_discovery::configured_addrs(options))),
+            self.spawn("detecting second clusters", rivals::watch(this.clone(), configured())),
             self.spawn("listing problems for the metrics", problems.clone().survey_for_scrapes(network.clone())),
             self.spawn("replacing unfit replicas", unfit::run(this.clone())),
             self.spawn("detecting stalled writes", progress::run(replicas.clone(), problems.clone())),
             loops.spawn("resolving abandoned transactions", resolver::run(resolver, stopping.clone())),
             loops.spawn("expiring leases and keys", expiry_loop::run(expiry, replicas.clone(), stopping.clone())),
-            self.spawn("finding moved members", address_discovery::run(fetcher, address_discovery::configured_addrs(options))),
+            self.spawn("finding moved members", address_discovery::run(fetcher, configured())),
             loops.spawn(
                 "placement",
                 driver::run(this.clone(), local, clients.services.clone(), options.balance, options.dead_after, policy),
