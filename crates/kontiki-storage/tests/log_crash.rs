@@ -77,7 +77,7 @@ impl Run {
             match self.random.below(11) {
                 0..6 => self.write(log)?,
                 6..9 => self.sync(log)?,
-                9 => log.reader().pinned_by().map_or(Ok(()), |oldest| log.relocate(oldest))?,
+                9 => log.relocate(|fault| panic!("{fault}"))?,
                 _ => log.prepare_spare()?,
             }
         }
@@ -243,36 +243,117 @@ fn a_full_disk_ends_nothing_that_it_refused_whole() {
     assert!(ended < refused, "{ended} logs ended, {refused} writes were refused");
 }
 
-/// A relocation of several pieces that meets a full disk or a damaged entry leaves the log usable.
-#[test]
-fn a_relocation_frees_the_old_segments_or_changes_nothing() {
-    let group = PartitionId(1);
-    let mut run = Run::new(1);
-    run.options = LogOptions { segment_bytes: 1 << 20, spare_segments: 0, ..LogOptions::default() };
-    let mut log = run.whole(0).expect("opens");
-    for index in 0..9 {
-        let body = vec![index as u8; 300_001].into();
-        run.write_one(&mut log, Record::Entry { group, index, head: Bytes::new(), body }).expect("writes");
+/// A log with segments of 64 KiB, in which one group is never purged and another is purged after each entry.
+struct Stuck {
+    run: Run,
+    log: Log,
+    next: u64,
+}
+
+impl Stuck {
+    const GROUP: PartitionId = PartitionId(1);
+    const BUSY: PartitionId = PartitionId(2);
+
+    /// Fills about four segments, in which the stuck group has every `every`th entry.
+    fn new(every: u64) -> Self {
+        let mut run = Run::new(1);
+        run.options = LogOptions { segment_bytes: 64 << 10, spare_segments: 0, ..LogOptions::default() };
+        let log = run.whole(0).expect("opens");
+        let mut stuck = Self { run, log, next: 0 };
+        for index in 0..60 / every {
+            stuck.append(Self::GROUP, index);
+            stuck.write_others(every - 1);
+        }
+        stuck
     }
 
-    run.disk.full(Some(run.disk.used_bytes() + (2 << 20)));
-    assert!(log.relocate(group).expect_err("it does not fit").is_disk_full());
-    run.disk.full(None);
-    let flip = |disk: &SimulatedDisk| disk.flip_bit("0000000003.segment", 8 * 5000).expect("flips");
-    flip(&run.disk);
-    assert!(matches!(log.relocate(group), Err(Fault::Corrupt { .. })));
-    flip(&run.disk);
-    run.write_one(&mut log, Record::Vote { group, vote: "later".into() }).expect("writes");
-    run.sync(&mut log).expect("syncs");
-    run.disk.crash();
-    let mut log = run.reopen("after the failures");
+    fn append(&mut self, group: PartitionId, index: u64) {
+        let entry = Record::Entry { group, index, head: Bytes::new(), body: vec![index as u8; 4000].into() };
+        self.run.write_one(&mut self.log, entry).expect("writes");
+    }
 
-    log.relocate(group).expect("relocates");
-    log.shrink().expect("shrinks");
-    assert_eq!(log.segments(), 2);
-    run.disk.crash();
-    let log = run.reopen("after the relocation");
-    run.newest().check_entries(&log.reader(), "after the relocation");
+    fn write_others(&mut self, count: u64) {
+        for _ in 0..count {
+            let purge = self.next.checked_sub(1).map(|upto| Record::Purge { group: Self::BUSY, upto, state: Bytes::new() });
+            self.append(Self::BUSY, self.next);
+            purge.into_iter().for_each(|purge| self.run.write_one(&mut self.log, purge).expect("purges"));
+            self.next += 1;
+        }
+        self.run.sync(&mut self.log).expect("syncs");
+    }
+
+    /// Writes forty segments beside relocations. Returns the most segments that one left, and the damage that they reported.
+    fn work(&mut self) -> (usize, Vec<Fault>) {
+        let mut damage = Vec::new();
+        let mut most = 0;
+        for _ in 0..20 {
+            self.write_others(32);
+            self.log.relocate(|fault| damage.push(fault)).expect("relocates");
+            most = most.max(self.log.segments());
+        }
+        (most, damage)
+    }
+
+    fn check_after_crash(mut self) {
+        self.run.disk.crash();
+        let log = self.run.reopen("after the relocations");
+        self.run.newest().check_entries(&log.reader(), "after the relocations");
+    }
+}
+
+#[test]
+fn a_relocation_copies_scattered_entries() {
+    let mut stuck = Stuck::new(10);
+    assert_eq!(stuck.work().0, 1);
+    stuck.check_after_crash();
+}
+
+#[test]
+fn a_relocation_leaves_segments_that_are_mostly_live() {
+    let mut stuck = Stuck::new(1);
+    assert_eq!(stuck.work().0, 5);
+    assert_eq!(stuck.log.reader().segment_range().map(|(oldest, _)| oldest), Some(1));
+    stuck.check_after_crash();
+}
+
+#[test]
+fn a_relocation_keeps_an_unreadable_segment_and_frees_the_later_ones() {
+    // The byte is in the header, or in the first entry.
+    for byte in [20, 2000] {
+        let mut stuck = Stuck::new(10);
+        let flip = |disk: &SimulatedDisk| disk.flip_bit("0000000001.segment", 8 * byte).expect("flips");
+        flip(&stuck.run.disk);
+
+        let (most, damage) = stuck.work();
+        assert!(matches!(damage[..], [Fault::Corrupt { .. }]), "{damage:?}");
+        assert_eq!(most, 2);
+        flip(&stuck.run.disk);
+        stuck.check_after_crash();
+    }
+}
+
+#[test]
+fn a_relocation_on_a_full_disk_changes_nothing() {
+    let mut stuck = Stuck::new(10);
+    stuck.run.disk.full(Some(stuck.run.disk.used_bytes() + (12 << 10)));
+    assert!(stuck.log.relocate(drop).expect_err("it does not fit").is_disk_full());
+
+    stuck.run.disk.full(None);
+    stuck.write_others(1);
+    stuck.check_after_crash();
+}
+
+/// The copies are the only ones, so their loss must not pass for a torn write.
+#[test]
+fn damage_to_relocated_entries_is_found() {
+    let mut stuck = Stuck::new(10);
+    stuck.log.relocate(drop).expect("relocates");
+    let (_, newest) = stuck.log.reader().segment_range().expect("has a segment");
+
+    // This is in the last of the seven entries.
+    stuck.run.disk.flip_bit(&format!("{newest:010}.segment"), 8 * 27_000).expect("flips");
+    drop(stuck.log);
+    assert!(matches!(open(&stuck.run.disk, &stuck.run.options), Err(Fault::Corrupt { .. })));
 }
 
 /// If any single bit of any file flips while the log is closed, the log either fails to open or holds the right contents.

@@ -33,10 +33,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     };
     let expected = entries(&log);
 
-    if let Some(oldest) = log.reader().pinned_by() {
-        // An entry with a wrong checksum is not moved.
-        let _ = log.relocate(oldest);
-    }
+    log.relocate(drop).expect("relocates");
     drop(log);
     let (log, after) = open().expect("opens again");
     assert_eq!(after.groups, before.groups);

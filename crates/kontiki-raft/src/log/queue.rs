@@ -126,10 +126,10 @@ impl LogQueue {
         result.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
-    /// Moves a group's entries to the end of the log. The group may be running, because its entries stay the same.
-    pub(crate) async fn relocate(&self, group: PartitionId) -> Result<(), Fault> {
+    /// Frees the segments that follow the oldest live entry, as far as that is worth copying their live entries.
+    pub(crate) async fn relocate(&self) -> Result<(), Fault> {
         let (done, result) = oneshot::channel();
-        self.push(Vec::new(), Completion::Relocate(group, done)).await?;
+        self.push(Vec::new(), Completion::Relocate(done)).await?;
         result.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::executor::block_on;
 use kontiki_storage::engine::{CallAges, CallSlot};
 use kontiki_storage::log::{Log, Preallocation, Record};
-use kontiki_types::{Fault, PartitionId, limits};
+use kontiki_types::{Fault, limits};
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Duration, Instant};
@@ -40,8 +40,8 @@ pub(crate) enum Completion {
     Resume(oneshot::Sender<Result<(), Fault>>),
     /// Remove the segments that hold no live entry.
     Shrink(oneshot::Sender<Result<(), Fault>>),
-    /// Move a group's entries to the end of the log.
-    Relocate(PartitionId, oneshot::Sender<Result<(), Fault>>),
+    /// Free the segments that follow the oldest live entry.
+    Relocate(oneshot::Sender<Result<(), Fault>>),
 }
 
 /// A batch that has been written and is waiting for its fsync.
@@ -154,7 +154,7 @@ impl LogWriter {
                 // stopped.
                 Completion::Resume(done) => drop(done.send(self.resume())),
                 Completion::Shrink(done) => drop(done.send(result.clone().and_then(|()| self.shrink()))),
-                Completion::Relocate(group, done) => drop(done.send(result.clone().and_then(|()| self.relocate(group)))),
+                Completion::Relocate(done) => drop(done.send(result.clone().and_then(|()| self.relocate()))),
                 completion => completion.fire(&result),
             }
         }
@@ -168,9 +168,9 @@ impl LogWriter {
     }
 
     /// If this poisons the log, the next write reports it.
-    fn relocate(&mut self, group: PartitionId) -> Result<(), Fault> {
+    fn relocate(&mut self) -> Result<(), Fault> {
         let _under_way = self.turns.begin();
-        self.log.relocate(group)
+        self.log.relocate(|fault| tracing::error!(%fault, "a segment of the raft log cannot be read, and is kept as it is"))
     }
 
     fn resume(&self) -> Result<(), Fault> {
@@ -213,7 +213,7 @@ impl Completion {
     fn fire(self, result: &Result<(), Fault>) {
         match self {
             Self::Append(flushed) => flushed.io_completed(result.clone().map_err(io::Error::from)),
-            Self::Wait(done) | Self::Resume(done) | Self::Shrink(done) | Self::Relocate(_, done) => {
+            Self::Wait(done) | Self::Resume(done) | Self::Shrink(done) | Self::Relocate(done) => {
                 let _ = done.send(result.clone());
             }
             Self::Ignore => {}

@@ -132,7 +132,7 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp, relocati
 
     let trimmed = trim_and_report(groups, trims).await;
     if needed_bytes > retention.node_bytes {
-        relocation.free_oldest_segments(groups, &trimmed).await;
+        relocation.free_segments(groups, &trimmed).await;
     }
 }
 

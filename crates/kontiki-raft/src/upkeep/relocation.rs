@@ -1,5 +1,5 @@
 //! Bounds the log while some groups cannot be trimmed: their replicas have stopped or cannot be opened, or their entries are not
-//! committed for lack of a majority. Their entries move to the end of the log, which frees the segments in between.
+//! committed for lack of a majority. The log then frees the segments after theirs.
 //!
 //! **Invariant:** no entry is given up, because it may be the only copy of an acknowledged write.
 
@@ -20,22 +20,18 @@ pub(super) struct Relocation {
 }
 
 impl Relocation {
-    /// Relocates the groups that hold the oldest segments, except those that have just been `trimmed`. Call it only while the log
-    /// exceeds its size limit, because every group that can be trimmed then is.
-    pub(super) async fn free_oldest_segments(&mut self, groups: &Groups, trimmed: &BTreeSet<PartitionId>) {
-        if self.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
+    /// Relocates, unless the oldest segment is held by a group that has just been `trimmed`. Call it only while the log exceeds its
+    /// size limit, because every group that can be trimmed then is.
+    pub(super) async fn free_segments(&mut self, groups: &Groups, trimmed: &BTreeSet<PartitionId>) {
+        let Some(partition) = groups.log_reader().pinned_by() else { return };
+        if trimmed.contains(&partition) || self.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
             return;
         }
 
-        for partition in groups.log_reader().worth_relocating(|partition| !trimmed.contains(&partition)) {
-            let relocated = groups.log_queue().relocate(partition).await;
-            if let Some(fault) = groups.failures().first("relocating", Some(partition), &relocated) {
-                tracing::warn!(%partition, %fault, "the raft log grows, because a replica's entries can be neither trimmed nor moved");
-            }
-            if relocated.is_err() {
-                self.failed_at = Some(Instant::now());
-                return;
-            }
+        let relocated = groups.log_queue().relocate().await;
+        if let Some(fault) = groups.failures().first("relocating", None, &relocated) {
+            tracing::warn!(%partition, %fault, "the raft log grows, because a replica cannot be trimmed and no other entry can be moved");
         }
+        self.failed_at = relocated.is_err().then(Instant::now);
     }
 }

@@ -47,22 +47,16 @@ impl FrameHeader {
 
     /// Computes the checksum of this header and body in the given segment.
     pub(crate) fn sum(&self, segment: u64, body: &[u8]) -> u32 {
-        let mut hash = self.begin_sum(segment);
-        hash.update(body);
-        hash.finalize()
-    }
-
-    /// Starts the checksum, to which the body has yet to be added.
-    pub(crate) fn begin_sum(&self, segment: u64) -> crc32fast::Hasher {
         let mut hash = crc32fast::Hasher::new();
         hash.update(&segment.to_le_bytes());
         hash.update(&self.length.to_le_bytes());
         hash.update(&self.sequence.to_le_bytes());
         hash.update(&self.synced.to_le_bytes());
-        hash
+        hash.update(body);
+        hash.finalize()
     }
 
-    pub(crate) fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
+    fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
         let mut out = [0; FRAME_HEADER_BYTES];
         out[..4].copy_from_slice(&self.crc.to_le_bytes());
         out[4..8].copy_from_slice(&self.length.to_le_bytes());

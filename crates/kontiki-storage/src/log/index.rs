@@ -16,14 +16,23 @@ use kontiki_types::PartitionId;
 use kontiki_types::limits::{LOG_RECORD_BYTES_MAX, LOG_STATE_BYTES_MAX};
 
 use super::RecoveredGroup;
+use super::frame::FRAME_HEADER_BYTES;
 use super::record::{Record, View};
 
 /// The location of an entry's record, and the length of its payload.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Location {
     pub(crate) segment: u64,
     pub(crate) offset: u32,
     pub(crate) length: u32,
+}
+
+impl Location {
+    /// Returns the location of a record, or `None` if its offset is beyond 4 GiB.
+    pub(crate) fn of(segment: u64, offset: u64, view: View<'_>) -> Option<Self> {
+        let length = if let View::Entry { length, .. } = view { length } else { 0 };
+        Some(Self { segment, offset: u32::try_from(offset).ok()?, length })
+    }
 }
 
 /// The range of log indexes of a group's live (not purged or truncated) entries.
@@ -227,6 +236,18 @@ impl Index {
             return Ok(());
         }
         self.groups.entry(view.group()).or_default().apply(view, location)
+    }
+
+    /// Applies the records of the frame that starts at `offset` in a segment.
+    pub(crate) fn apply_frame(&mut self, segment: u64, offset: u64, records: &[Record]) -> Result<(), String> {
+        let mut at = offset + FRAME_HEADER_BYTES as u64;
+        for record in records {
+            let view = record.view();
+            let location = Location::of(segment, at, view).ok_or_else(|| format!("a record at byte {at} of a segment"))?;
+            self.apply(view, location)?;
+            at += record.size_bytes() as u64;
+        }
+        Ok(())
     }
 
     /// Returns the group whose first live entry is in the oldest segment, and that segment.

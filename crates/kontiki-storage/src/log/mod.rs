@@ -24,12 +24,14 @@
 //! - **A segment is recycled** when neither it nor an earlier segment holds a live entry of any group. Its votes, commit points
 //!   and purge points are in the header of every later segment. The decision to recycle is made when the log rolls to a new
 //!   segment, and is recorded in that segment's header, so a missing file is never mistaken for a recycled one.
+//!   `relocation` frees later segments while an earlier one is needed.
 //!
 //! The byte layouts are described in `header`, `frame` and `record`, and together in `docs/internals/formats/raft-log.md`.
 //!
 //! **Invariant:** this module uses no thread, clock or random number. `&mut` ensures a single writer.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -38,7 +40,8 @@ use kontiki_types::{Fault, PartitionId, StoreId};
 
 use self::frame::FrameBuffer;
 use self::header::Header;
-use self::preallocation::Retired;
+use self::index::Index;
+use self::preallocation::{Draft, Retired};
 use self::reader::Shared;
 use self::recovery::Found;
 use self::segment::Segment;
@@ -147,6 +150,8 @@ pub struct Log {
     next_sequence: u64,
     /// All frames up to this sequence number are durable.
     synced: u64,
+    /// The newest segment that a relocation could not read, or 0.
+    unreadable: u64,
     /// The fault that poisoned this log.
     poison: Option<Fault>,
 }
@@ -187,6 +192,7 @@ impl Log {
             filled,
             next_sequence,
             synced: next_sequence - 1,
+            unreadable: 0,
             poison: None,
         };
         Ok((log, recovered))
@@ -320,19 +326,9 @@ impl Log {
         self.next_sequence += 1;
         self.spares.follow(bytes);
 
-        let mut at = offset + frame::FRAME_HEADER_BYTES as u64;
         let mut state = self.shared.state.write();
         state.tail = self.tail;
-        for record in records {
-            let view = record.view();
-            let location = recovery::location(self.active.id, at, view);
-            let location =
-                location.ok_or_else(|| Failure::Midway(Fault::Invariant(format!("a record at byte {at} of a segment"))))?;
-            state.index.apply(view, location).map_err(|detail| Failure::Midway(Fault::Invariant(detail)))?;
-            at += record.size_bytes() as u64;
-        }
-
-        Ok(())
+        state.index.apply_frame(self.active.id, offset, records).map_err(|detail| Failure::Midway(Fault::Invariant(detail)))
     }
 
     /// Fills the sparse segment file with zeros up to `to` and some way beyond. Syncing a frame that was written into a hole
@@ -381,18 +377,25 @@ impl Log {
             return Err(classify_early_fault(fault));
         }
 
-        self.filled = draft.filled;
-        let active = Arc::new(self.spares.publish(draft, id).map_err(Failure::Midway)?);
-        self.tail = tail;
-        self.active = Arc::clone(&active);
+        self.activate(draft, id, tail, oldest..id, None)
+    }
 
-        let retired = {
-            let mut state = self.shared.state.write();
-            state.segments.insert(id, active);
-            state.tail = tail;
-            let keep = state.segments.split_off(&oldest);
-            std::mem::replace(&mut state.segments, keep)
-        };
+    /// Makes a draft the active segment, and recycles all others that are not `kept`. A draft with frames brings its own `index`.
+    fn activate(&mut self, draft: Draft, id: u64, tail: u64, kept: Range<u64>, index: Option<Index>) -> Result<(), Failure> {
+        self.filled = draft.filled;
+        self.active = Arc::new(self.spares.publish(draft, id).map_err(Failure::Midway)?);
+        self.tail = tail;
+
+        let mut state = self.shared.state.write();
+        let (needed, retired): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            std::mem::take(&mut state.segments).into_iter().partition(|(id, _)| kept.contains(id));
+        state.segments = needed;
+        state.segments.insert(id, Arc::clone(&self.active));
+        state.tail = tail;
+        if let Some(index) = index {
+            state.index = index;
+        }
+        drop(state);
 
         // Readers get their segments from the segment map, so the segments just removed from it cannot gain new readers.
         let retired: Vec<_> = retired

@@ -50,13 +50,6 @@ pub struct Footprint {
     pub segment: u64,
 }
 
-impl Footprint {
-    /// Returns the bytes of the live entries with their headers.
-    pub fn stored_bytes(&self) -> u64 {
-        self.bytes + self.entries * ENTRY_HEADER_BYTES as u64
-    }
-}
-
 /// Reads entries, including those that are not durable yet. Cheap to clone, and usable from any thread.
 #[derive(Clone)]
 pub struct LogReader {
@@ -193,27 +186,6 @@ impl LogReader {
     /// Returns the number of segments.
     pub fn segments(&self) -> usize {
         self.shared.state.read().segments.len()
-    }
-
-    /// Returns the groups that hold the oldest segments and are worth [relocating](super::Log::relocate), which must free twice
-    /// the bytes that it writes. Only groups for which `is_stuck` returns true are considered.
-    pub fn worth_relocating(&self, is_stuck: impl Fn(PartitionId) -> bool) -> Vec<PartitionId> {
-        let groups: Vec<_> = self.shared.state.read().index.groups.keys().copied().collect();
-        let mut oldest_first: Vec<_> = groups.into_iter().filter_map(|group| Some((group, self.footprint(group)?))).collect();
-        oldest_first.sort_by_key(|(_, footprint)| footprint.segment);
-        let (Some((_, first)), Some((_, newest))) = (oldest_first.first(), self.segment_range()) else { return Vec::new() };
-
-        let mut written = 0;
-        let mut count = 0;
-        for (at, (_, footprint)) in oldest_first.iter().take_while(|(group, _)| is_stuck(*group)).enumerate() {
-            written += footprint.stored_bytes();
-            let still_needed = oldest_first.get(at + 1).map_or(newest, |(_, next)| next.segment);
-            let freed: u64 = self.shared.state.read().segments.range(first.segment..still_needed).map(|(_, one)| one.size).sum();
-            if freed >= 2 * written {
-                count = at + 1;
-            }
-        }
-        oldest_first[..count].iter().map(|(group, _)| *group).collect()
     }
 
     /// The group that keeps the oldest segment from being recycled: purge it first if the log is over its budget.

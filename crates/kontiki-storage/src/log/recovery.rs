@@ -5,8 +5,8 @@
 //! ```
 //!
 //! - The segments form a chain. The newest segment's header names the oldest one still needed, and each header names its
-//!   predecessor, which reveals missing files. Files outside the chain are left over from an interrupted recovery or roll,
-//!   and are removed unread.
+//!   predecessor, which reveals missing files. Files outside the chain are left over from an interrupted recovery, roll or
+//!   relocation, and are removed unread.
 //! - A segment with a successor must be valid up to the end that the successor recorded. Anything else is corruption.
 //! - The newest segment ends at its first invalid frame. If a later valid frame proves that the invalid one was once
 //!   durable (see `frame`), that too is corruption.
@@ -376,7 +376,7 @@ impl Replay {
         for record in decode(body) {
             let (at, view) = record.map_err(|detail| bad(offset, detail))?;
             let at = start + at as u64;
-            let location = location(locate_in, at, view).ok_or_else(|| bad(at, "it lies beyond 4 GiB".to_owned()))?;
+            let location = Location::of(locate_in, at, view).ok_or_else(|| bad(at, "it lies beyond 4 GiB".to_owned()))?;
             self.index.apply(view, location).map_err(|detail| bad(at, detail))?;
         }
         self.sequence += 1;
@@ -394,12 +394,6 @@ impl Replay {
         }
         Ok(())
     }
-}
-
-/// Returns the location of a record, or `None` if its offset is beyond 4 GiB.
-pub(crate) fn location(segment: u64, offset: u64, view: super::record::View<'_>) -> Option<Location> {
-    let length = if let super::record::View::Entry { length, .. } = view { length } else { 0 };
-    Some(Location { segment, offset: u32::try_from(offset).ok()?, length })
 }
 
 impl Link {

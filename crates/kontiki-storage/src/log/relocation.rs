@@ -1,111 +1,224 @@
-//! Moves the live entries of a group to the end of the log, so that the segments which held them can be recycled. That bounds the
-//! log while a group cannot be purged.
+//! Bounds the log while some group cannot be purged. The newest segments are replaced by one that has only their live entries, and
+//! the older ones stay where they are. So entries that are too many to copy, or unreadable, need not be touched.
 //!
 //! ```text
-//!   one frame:   Truncate(from the first live entry) │ Entry │ Entry │ ...
+//!   before:   7 ████ ◄─ 8 ███░ ◄─ 9 ░█░░ ◄─ 10 ░░░░ ◄─ 11 ░░█▁        █ live   ░ purged   ▁ unused
+//!   after:    7 ████ ◄─ 8 ███░ ◄─ 12 ██▁▁
 //! ```
 //!
-//! **Invariant:** the group's entries stay the same, also after a crash, because a frame is recovered whole or not at all.
+//! The new segment takes over the header of the first one that it replaces, and its records lead from there to the present state.
+//! Recovery therefore sees an ordinary chain.
+//!
+//! **Invariant:** every group's entries and hard state stay the same, also after a crash, because the new segment gets its name only
+//! when it is complete and durable.
 
-use std::io;
-use std::ops::Range;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kontiki_types::{Fault, PartitionId};
 
-use super::frame::{FRAME_HEADER_BYTES, FrameHeader, align};
-use super::index::Location;
-use super::record::{Record, View};
-use super::{Failure, Log, classify_early_fault, recovery};
+use super::frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameBuffer};
+use super::header::Header;
+use super::index::{Bounds, GroupIndex, Index};
+use super::preallocation::Draft;
+use super::reader::State;
+use super::record::{ENTRY_HEADER_BYTES, Record};
+use super::{Failure, Log, classify_early_fault};
 
-/// The frame is written in pieces of about this size, to bound the memory.
+/// Entries are copied in pieces of about this size, to bound the memory.
 const PIECE_BYTES: usize = 1024 * 1024;
-/// The largest frame. Recovery reads a frame into memory at once.
-const BODY_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+/// All writes wait for a relocation, so it copies more than this only if it would otherwise free nothing.
+const COPY_BYTES_USUAL: u64 = 128 * 1024 * 1024;
+/// The most that a relocation copies. Offsets in a segment have 32 bits.
+const COPY_BYTES_MAX: u64 = 3 * 1024 * 1024 * 1024;
+/// The most that a frame adds to its records.
+const FRAME_OVERHEAD_BYTES: u64 = FRAME_HEADER_BYTES as u64 + FRAME_ALIGN;
+/// Room for the frame that ends a new segment.
+const LAST_FRAME_BYTES: u64 = 2 * FRAME_OVERHEAD_BYTES;
+
+/// Which segments a relocation replaces.
+#[derive(Clone, Copy)]
+struct Plan {
+    /// The first of them. All later ones are replaced too.
+    from: u64,
+    /// The most room that their live entries can need.
+    entry_bytes: u64,
+}
+
+/// Why a relocation has not taken place.
+enum Obstacle {
+    Unreadable { segment: u64, fault: Fault },
+    Write(Failure),
+}
 
 impl Log {
-    /// Moves a group's live entries to the end of the log, durably. On failure, the log is either unchanged or poisoned.
-    pub fn relocate(&mut self, group: PartitionId) -> Result<(), Fault> {
-        self.check_alive()?;
-        let Some(footprint) = self.reader().footprint(group) else { return Ok(()) };
-        let indexes = footprint.first..footprint.first + footprint.entries;
-        let body_bytes = Record::Truncate { group, from: indexes.start }.size_bytes() as u64 + footprint.stored_bytes();
-        if body_bytes > BODY_BYTES_MAX {
-            let message = format!("they have {body_bytes} bytes, and the limit is {BODY_BYTES_MAX}");
-            return Err(Fault::io(format!("moving the entries of {group} in the raft log"), io::Error::other(message)));
-        }
-
-        match self.write_relocated(group, indexes, body_bytes as u32) {
-            Ok(()) => {}
-            Err(Failure::Before(fault)) => return Err(fault),
-            Err(Failure::Midway(fault)) => return Err(self.end(fault)),
-        }
+    /// Frees the space of the purged entries that follow the oldest live one, if that is at least twice what must be copied. A
+    /// segment that turns out to be unreadable is kept, and reported once to `on_damage`. On failure, the log is either unchanged or
+    /// poisoned.
+    pub fn relocate(&mut self, mut on_damage: impl FnMut(Fault)) -> Result<(), Fault> {
         self.sync()?;
-        self.release_if_scarce()
+        loop {
+            let plan = plan(&self.shared.state.read(), self.unreadable);
+            let Some(plan) = plan else { return Ok(()) };
+
+            match self.replace_segments(plan) {
+                Ok(()) => return Ok(()),
+                Err(Obstacle::Unreadable { segment, fault }) => {
+                    self.unreadable = segment;
+                    on_damage(fault);
+                }
+                Err(Obstacle::Write(Failure::Before(fault))) => return Err(fault),
+                Err(Obstacle::Write(Failure::Midway(fault))) => return Err(self.end(fault)),
+            }
+        }
     }
 
-    /// Writes the frame's header last, so that the log is unchanged if the body cannot be completed.
-    fn write_relocated(&mut self, group: PartitionId, indexes: Range<u64>, length: u32) -> Result<(), Failure> {
-        let total_bytes = align(FRAME_HEADER_BYTES as u64 + u64::from(length));
-        if self.tail + total_bytes > self.active.size {
-            self.roll(total_bytes)?;
+    fn replace_segments(&mut self, Plan { from, entry_bytes }: Plan) -> Result<(), Obstacle> {
+        let (index, first_replaced) = {
+            let state = self.shared.state.read();
+            (state.index.clone(), state.segments[&from].clone())
+        };
+        let start = first_replaced.header().map_err(|fault| Obstacle::Unreadable { segment: from, fault })?;
+        drop(first_replaced);
+
+        let id = self.active.id + 1;
+        let oldest = index.oldest().map(|(_, segment)| segment).filter(|oldest| *oldest < from).unwrap_or(id);
+        let records = hard_state_records(&start, &index, from);
+        let record_bytes: u64 = records.iter().map(|record| record.size_bytes() as u64 + FRAME_OVERHEAD_BYTES).sum();
+        let header_bytes = start.encode().len() as u64;
+
+        let draft = self.spares.take(header_bytes + record_bytes + entry_bytes + LAST_FRAME_BYTES).map_err(early)?;
+        let header = Header { id, oldest, size: draft.size, ..start };
+        let mut copy = Replacement { draft, id, index, tail: header_bytes, sequence: header.first_sequence };
+        if let Err(obstacle) = self.fill_replacement(&mut copy, &header, &records, from) {
+            self.spares.discard(&copy.draft);
+            return Err(obstacle);
         }
-        self.fill(self.tail + FRAME_HEADER_BYTES as u64)?;
 
-        let mut header = FrameHeader { crc: 0, length, sequence: self.next_sequence, synced: self.synced };
-        let mut sum = header.begin_sum(self.active.id);
-        let locations = self.write_body(group, indexes.clone(), &mut sum)?;
-        header.crc = sum.finalize();
-        self.write_at(self.tail, &header.encode()).map_err(Failure::Midway)?;
-        self.tail += total_bytes;
-        self.next_sequence += 1;
+        let Replacement { draft, index, tail, sequence, .. } = copy;
+        self.next_sequence = sequence;
+        self.synced = sequence - 1;
+        self.activate(draft, id, tail, oldest..from, Some(index)).map_err(Obstacle::Write)
+    }
 
-        let broken = |detail| Failure::Midway(Fault::Invariant(detail));
-        let mut state = self.shared.state.write();
-        state.tail = self.tail;
-        state.index.apply(View::Truncate { group, from: indexes.start }, Location::default()).map_err(broken)?;
-        for (index, location) in indexes.zip(locations) {
-            state.index.apply(View::Entry { group, index, length: location.length }, location).map_err(broken)?;
+    fn fill_replacement(&self, copy: &mut Replacement, header: &Header, records: &[Record], from: u64) -> Result<(), Obstacle> {
+        let to_copy = |(group, found): (&PartitionId, &GroupIndex)| (*group, found.first_index_from(from));
+        let firsts: Vec<_> = copy.index.groups.iter().map(to_copy).collect();
+
+        copy.draft.write(0, &header.encode()).map_err(early)?;
+        copy.append(records, self.frame_bytes_max)?;
+        for (group, first) in &firsts {
+            self.copy_entries(copy, *group, *first)?;
+        }
+
+        // Damage to the last frame would pass for a torn write, so that frame has no effect.
+        let no_change = firsts.first().map(|(group, _)| Record::Truncate { group: *group, from: u64::MAX });
+        copy.append(no_change.as_slice(), self.frame_bytes_max)
+    }
+
+    fn copy_entries(&self, copy: &mut Replacement, group: PartitionId, mut next: u64) -> Result<(), Obstacle> {
+        let reader = self.reader();
+        while let Some(segment) = reader.segment_of(group, next) {
+            // A piece comes from one segment, so that a fault shows which segment must stay.
+            let end = reader.first_index_from(group, segment + 1).unwrap_or(u64::MAX);
+            let piece = reader.read(group, next..end, PIECE_BYTES);
+            let piece = piece.map_err(|fault| Obstacle::Unreadable { segment, fault })?;
+
+            next += piece.len() as u64;
+            let record = |(index, body)| Record::Entry { group, index, head: Bytes::new(), body };
+            let records: Vec<_> = piece.into_iter().map(record).collect();
+            copy.append(&records, self.frame_bytes_max)?;
         }
         Ok(())
     }
+}
 
-    /// Writes the body of the frame that begins at the tail, and returns the new location of each entry.
-    fn write_body(&self, group: PartitionId, indexes: Range<u64>, sum: &mut crc32fast::Hasher) -> Result<Vec<Location>, Failure> {
-        let reader = self.reader();
-        let mut locations = Vec::new();
-        let mut offset = self.tail + FRAME_HEADER_BYTES as u64;
-        let mut piece = Vec::new();
-        Record::Truncate { group, from: indexes.start }.encode_into(&mut piece);
+/// Chooses the segments whose replacement frees the most, less twice the bytes to copy. Only those after `unreadable` are eligible.
+fn plan(state: &State, unreadable: u64) -> Option<Plan> {
+    let (_, oldest) = state.index.oldest()?;
+    let mut live_bytes = BTreeMap::<u64, u64>::new();
+    for (_, location) in state.index.groups.values().flat_map(|group| group.locations(0, u64::MAX)) {
+        let bytes = u64::from(location.length) + ENTRY_HEADER_BYTES as u64 + FRAME_OVERHEAD_BYTES;
+        *live_bytes.entry(location.segment).or_default() += bytes;
+    }
 
-        let mut next = indexes.start;
-        while next < indexes.end {
-            let entries = reader.read(group, next..indexes.end, PIECE_BYTES).map_err(Failure::Before)?;
-            next += entries.len() as u64;
-            for (index, body) in entries {
-                let record = Record::Entry { group, index, head: Bytes::new(), body };
-                let at = offset + piece.len() as u64;
-                let location = recovery::location(self.active.id, at, record.view());
-                locations.push(
-                    location.ok_or_else(|| Failure::Before(Fault::Invariant(format!("a record at byte {at} of a segment"))))?,
-                );
-                record.encode_into(&mut piece);
-            }
-
-            sum.update(&piece);
-            if next == indexes.end {
-                let padded_end = align(offset + piece.len() as u64);
-                piece.resize((padded_end - offset) as usize, 0);
-            }
-            self.write_at(offset, &piece).map_err(classify_early_fault)?;
-            offset += piece.len() as u64;
-            piece.clear();
+    let mut best = None;
+    let mut best_gain = 0;
+    let mut freed = 0;
+    let mut entry_bytes = 0;
+    for (at, (id, segment)) in state.segments.range(oldest.max(unreadable + 1)..).rev().enumerate() {
+        entry_bytes += live_bytes.get(id).unwrap_or(&0);
+        if entry_bytes > if best.is_some() { COPY_BYTES_USUAL } else { COPY_BYTES_MAX } {
+            break;
         }
-        Ok(locations)
-    }
 
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), Fault> {
-        let written = self.active.file.write_at(offset, bytes);
-        written.map_err(|error| Fault::io(format!("writing {} at byte {offset}", self.active.place), error))
+        // The active segment only makes way for the new one.
+        freed += if at == 0 { 0 } else { segment.size };
+        let gain = freed.saturating_sub(2 * entry_bytes);
+        if gain > best_gain {
+            best_gain = gain;
+            best = Some(Plan { from: *id, entry_bytes });
+        }
     }
+    best
+}
+
+/// Returns the records that lead from the hard states at the start of the segment `from` to the present ones, and leave each group
+/// with only its entries in earlier segments.
+fn hard_state_records(start: &Header, now: &Index, from: u64) -> Vec<Record> {
+    let is_gone = |group: &PartitionId| !now.groups.contains_key(group);
+    let gone = start.groups.iter().map(|(group, _)| *group).filter(is_gone);
+    let mut records: Vec<_> = gone.map(|group| Record::Forget { group }).collect();
+
+    for (&group, found) in &now.groups {
+        let Bounds { first, next, purged } = found.hard.bounds;
+        let first_copied = found.first_index_from(from);
+        // A group without earlier entries starts afresh, because it may have been forgotten and created again meanwhile.
+        if first_copied == first {
+            records.push(Record::Forget { group });
+            // Only an entry can set a first index that does not follow a purge. The truncation removes it again.
+            if next.is_some() && purged.map(|upto| upto + 1) != Some(first) {
+                records.push(Record::Entry { group, index: first, head: Bytes::new(), body: Bytes::new() });
+            }
+        }
+
+        let recovered = found.recovered();
+        records.push(Record::Truncate { group, from: first_copied });
+        records.extend(recovered.purged.map(|(upto, state)| Record::Purge { group, upto, state }));
+        records.extend(recovered.vote.map(|vote| Record::Vote { group, vote }));
+        records.extend(recovered.committed.map(|committed| Record::Committed { group, committed }));
+    }
+    records
+}
+
+/// The new segment while it is written, and the index that the log will have with it.
+struct Replacement {
+    draft: Draft,
+    id: u64,
+    index: Index,
+    tail: u64,
+    sequence: u64,
+}
+
+impl Replacement {
+    fn append(&mut self, mut records: &[Record], frame_bytes_max: usize) -> Result<(), Obstacle> {
+        let mut frame = FrameBuffer::default();
+        while !records.is_empty() {
+            let (now, later) = records.split_at(frame.fill(records, frame_bytes_max));
+            // No frame is visible before all are durable.
+            let bytes = frame.finish(self.id, self.sequence, self.sequence - 1);
+            self.draft.write(self.tail, bytes).map_err(early)?;
+            let indexed = self.index.apply_frame(self.id, self.tail, now);
+            indexed.map_err(|detail| Obstacle::Write(Failure::Before(Fault::Invariant(detail))))?;
+
+            self.tail += bytes.len() as u64;
+            self.sequence += 1;
+            records = later;
+        }
+        Ok(())
+    }
+}
+
+fn early(fault: Fault) -> Obstacle {
+    Obstacle::Write(classify_early_fault(fault))
 }
