@@ -58,6 +58,7 @@ use crate::cluster::access::access_change;
 use crate::cluster::members::changes;
 use crate::cluster::namespaces::{pinning, usage};
 use crate::state::admission::SMALL_ROWS_MAX;
+use crate::state::meters::InFlight;
 use crate::state::origin::Origin;
 use crate::state::paused::InlineShare;
 use crate::state::status;
@@ -135,15 +136,43 @@ impl Local {
 
         // Admit the read to its namespace before it takes one of the node's slots, so that it holds none while it waits.
         let tenants = &self.this.access.tenants;
-        let namespace = namespace::namespace_of(read);
-        let mut ticket = match namespace {
+        let mut ticket = match namespace::namespace_of(read) {
             Some(id) if tenants.is_used() => Box::pin(tenants.admit(id, Demand::of_read(read))).await?.map(Box::new),
             _ => None,
         };
-        let _admitted = self.this.admission.read(read)?;
+        let room = self.this.admission.room_for(read)?;
+        let (reply, in_flight) = room.take_if_waiting(pin!(self.read_replica(route, level, read, follower_rules, wait))).await?;
 
-        let group =
-            if namespace.is_some() { self.group(route).await } else { Box::pin(self.group_in_reach("read", route)).await }?;
+        // Authorize again if the rules changed. A read may wait for minutes, and must not return data written after a
+        // revocation.
+        if self.rules_in_force().is_some_and(|version| authorized_by != Some(version)) {
+            self.authorize("read", Need::Read(route.partition, read))?;
+        }
+
+        // Account for the read only now, because its cost depends on what it returned.
+        match &in_flight {
+            Some(in_flight) => in_flight.read(read, &reply.data),
+            None => self.this.meters.read(route.partition, read, &reply.data),
+        }
+        if let Some(ticket) = &mut ticket {
+            ticket.answered(&reply.data, self.rows_bytes_max as usize);
+        }
+
+        check_reply_size(&reply.data)?;
+        Ok(reply)
+    }
+
+    /// Serves an admitted read. It counts as in flight on its partition until the returned guard is dropped.
+    async fn read_replica(
+        &self,
+        route: Route,
+        level: &ReadLevel,
+        read: &Read,
+        follower_rules: Option<u64>,
+        wait: Duration,
+    ) -> Result<(ReadReply, Option<InFlight>), CallError> {
+        let is_in_namespace = namespace::namespace_of(read).is_some();
+        let group = if is_in_namespace { self.group(route).await } else { Box::pin(self.group_in_reach("read", route)).await }?;
         // A read that waits for a later write is not counted as in flight. Otherwise the load meter would see the calls of a
         // single sequential writer as concurrent.
         let waits = matches!(level, ReadLevel::AtLeast(token) if token.at(route.partition) > group.reader().clock());
@@ -166,24 +195,7 @@ impl Local {
         };
         let reply =
             if *read == Read::Clock { self.of_whole(&group, route, reply) } else { self.with_successors(&group, route, reply) }?;
-
-        // Authorize again if the rules changed. A read may wait for minutes, and must not return data written after a
-        // revocation.
-        if self.rules_in_force().is_some_and(|version| authorized_by != Some(version)) {
-            self.authorize("read", Need::Read(route.partition, read))?;
-        }
-
-        // Account for the read only now, because its cost depends on what it returned.
-        match &in_flight {
-            Some(in_flight) => in_flight.read(read, &reply.data),
-            None => self.this.meters.read(route.partition, read, &reply.data),
-        }
-        if let Some(ticket) = &mut ticket {
-            ticket.answered(&reply.data, self.rows_bytes_max as usize);
-        }
-
-        check_reply_size(&reply.data)?;
-        Ok(reply)
+        Ok((reply, in_flight))
     }
 
     /// Runs a call that occupies an admission slot. With a `share` of the budget for inline calls, the call runs in the caller's

@@ -2,6 +2,8 @@
 //! immediately with a retry delay, because a queue in front of an overloaded node only makes all callers late. Raft
 //! messages bypass admission control, so that they never wait behind user load.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -63,12 +65,17 @@ impl Admission {
 
     /// Admits a read.
     pub(crate) fn read(&self, read: &Read) -> Result<Admitted<'_>, Retry> {
+        Ok(self.room_for(read)?.take())
+    }
+
+    /// Checks that there is room for a read, without taking it yet. The limit can thus be exceeded by one read for each thread.
+    pub(crate) fn room_for(&self, read: &Read) -> Result<Room<'_>, Retry> {
         match read {
             Read::Scan(Scan { rows_max, .. }) | Read::Changes(Changes { rows_max, .. }) => {
-                let permits = if *rows_max <= SMALL_ROWS_MAX { 1 } else { SMALL_PAGES };
-                take(&self.scans, permits, "concurrent scan pages", self.options.scans_max)
+                let count = if *rows_max <= SMALL_ROWS_MAX { 1 } else { SMALL_PAGES };
+                self.scans.room(count).ok_or_else(|| full("concurrent scan pages", self.options.scans_max))
             }
-            Read::Get { .. } | Read::Clock => take(&self.reads, 1, "concurrent reads", self.options.reads_max),
+            Read::Get { .. } | Read::Clock => self.reads.room(1).ok_or_else(|| full("concurrent reads", self.options.reads_max)),
         }
     }
 
@@ -79,7 +86,7 @@ impl Admission {
         let most = self.options.write_bytes_max;
         let most = if size_bytes > kontiki_types::limits::MESSAGE_BYTES_MAX { most / 4 * 3 } else { most };
         let permits = size_bytes.min(most).max(1);
-        take(&self.write_bytes, permits, "bytes of concurrent writes", self.options.write_bytes_max)
+        self.write_bytes.take(permits).ok_or_else(|| full("bytes of concurrent writes", self.options.write_bytes_max))
     }
 
     /// Admits a call that this node forwards for its caller.
@@ -124,6 +131,44 @@ impl Slots {
     fn new(max: usize) -> Self {
         Self { max, taken: AtomicUsize::new(0) }
     }
+
+    fn take(&self, count: usize) -> Option<Admitted<'_>> {
+        let with_count = |taken: usize| taken.checked_add(count).filter(|taken| *taken <= self.max);
+        self.taken.fetch_update(Ordering::Acquire, Ordering::Relaxed, with_count).ok()?;
+        Some(Admitted { slots: self, count })
+    }
+
+    fn room(&self, count: usize) -> Option<Room<'_>> {
+        (self.taken.load(Ordering::Relaxed) + count <= self.max).then_some(Room { slots: self, count })
+    }
+}
+
+/// Slots that were free a moment ago.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Room<'a> {
+    slots: &'a Slots,
+    count: usize,
+}
+
+impl<'a> Room<'a> {
+    fn take(self) -> Admitted<'a> {
+        let Self { slots, count } = self;
+        slots.taken.fetch_add(count, Ordering::Acquire);
+        Admitted { slots, count }
+    }
+
+    /// Awaits a call, which takes the slots only once it has to wait. A call that never waits is limited by the number of threads,
+    /// and so need not write to a counter that they all share.
+    pub(crate) fn take_if_waiting<F: Future>(self, mut call: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        let mut admitted = None;
+        poll_fn(move |cx| {
+            let polled = call.as_mut().poll(cx);
+            if polled.is_pending() && admitted.is_none() {
+                admitted = Some(self.take());
+            }
+            polled
+        })
+    }
 }
 
 /// The slots of an admitted call, released on drop.
@@ -140,20 +185,16 @@ impl Drop for Admitted<'_> {
     }
 }
 
-fn take<'a>(slots: &'a Slots, count: usize, what: &str, limit: usize) -> Result<Admitted<'a>, Retry> {
-    let with_count = |taken: usize| taken.checked_add(count).filter(|taken| *taken <= slots.max);
-    match slots.taken.fetch_update(Ordering::Acquire, Ordering::Relaxed, with_count) {
-        Ok(_) => Ok(Admitted { slots, count }),
-        Err(_) => Err(full(what, limit)),
-    }
-}
-
 fn full(what: &str, limit: usize) -> Retry {
     Retry::Overloaded { what: what.to_owned(), limit: limit as u64, retry_after_ms: RETRY_AFTER_MS }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
+    use std::pin::pin;
+
+    use futures::FutureExt as _;
     use kontiki_types::KeyRange;
 
     use super::*;
@@ -174,6 +215,20 @@ mod tests {
         let larger = admission.write(11).expect("it takes all the room");
         assert!(admission.write(1).is_err());
         drop(larger);
+    }
+
+    #[test]
+    fn a_read_holds_its_slot_only_while_it_waits() {
+        let admission = Admission::new(AdmissionOptions { reads_max: 1, ..AdmissionOptions::default() });
+        let room = admission.room_for(&Read::Clock).expect("room for one");
+        assert_eq!(room.take_if_waiting(pin!(async { admission.is_idle() })).now_or_never(), Some(true));
+
+        let call = pin!(pending::<()>());
+        let mut waiting = room.take_if_waiting(call);
+        assert!((&mut waiting).now_or_never().is_none() && (&mut waiting).now_or_never().is_none());
+        assert!(admission.room_for(&Read::Clock).is_err());
+        drop(waiting);
+        assert!(admission.is_idle());
     }
 
     #[test]
