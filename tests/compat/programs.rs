@@ -33,6 +33,7 @@ macro_rules! implements {
 
 mod at_0_1_10;
 mod at_0_1_11;
+mod at_0_1_12;
 mod at_0_1_3;
 mod at_0_1_5;
 mod at_0_1_6;
