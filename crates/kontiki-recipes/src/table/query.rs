@@ -103,7 +103,11 @@ impl<K: 'static, V: 'static> Query<K, V> {
 
     async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {
         let rows = Arc::clone(&self.table.raw).fetch(tx, self.index, self.after.iter().fold(self.span, Span::after)).await?;
-        rows.into_iter().map(|row| self.table.row(&row.key, &row.value)).collect()
+        let mut decoded = Vec::with_capacity(rows.len());
+        for row in rows {
+            decoded.push(self.table.row(&row.key, &row.value)?);
+        }
+        Ok(decoded)
     }
 }
 

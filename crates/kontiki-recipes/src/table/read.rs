@@ -25,8 +25,8 @@ pub(super) enum Source<'a> {
 impl Source<'_> {
     async fn scan(&mut self, options: ScanOptions) -> Result<Vec<Row>, Error> {
         match self {
-            Self::Latest(client) => client.scan(options).try_collect().await,
-            Self::Snapshot(client, version) => client.scan(options.level(ReadLevel::Snapshot(*version))).try_collect().await,
+            Self::Latest(client) => client.scan(options).fetch().await,
+            Self::Snapshot(client, version) => client.scan(options.level(ReadLevel::Snapshot(*version))).fetch().await,
             Self::Transaction(tx) => tx.scan(options).await,
         }
     }
@@ -109,6 +109,16 @@ impl Lookup {
             }
         }
         Ok(None)
+    }
+
+    async fn collect(mut self, source: &mut Source<'_>) -> Result<Vec<Row>, Error> {
+        let mut rows = Vec::new();
+        while let Some(row) = self.next(source).await? {
+            // The first row arrives with the rest of its batch.
+            rows.reserve(1 + self.rows.read.len());
+            rows.push(row);
+        }
+        Ok(rows)
     }
 
     async fn count(mut self, source: &mut Source<'_>) -> Result<u64, Error> {
@@ -279,17 +289,11 @@ impl RawTable {
         span: Span,
     ) -> BoxFuture<'_, Result<Vec<Row>, Error>> {
         Box::pin(async move {
-            let Some(tx) = tx else { return self.stream(index, span).try_collect().await };
-            self.check_namespace(tx)?;
-            let Some(index) = index else { return tx.scan(span.options()).await };
-            self.check_finished(&mut Source::Transaction(tx), &index).await?;
-            let mut lookup = Lookup::new(self, index, span);
-            let mut source = Source::Transaction(tx);
-            let mut rows = Vec::new();
-            while let Some(row) = lookup.next(&mut source).await? {
-                rows.push(row);
+            let mut source = self.source(tx, index.as_deref(), &span).await?;
+            match index {
+                None => source.scan(span.options()).await,
+                Some(index) => Lookup::new(Arc::clone(&self), index, span).collect(&mut source).await,
             }
-            Ok(rows)
         })
     }
 
@@ -301,21 +305,33 @@ impl RawTable {
         span: Span,
     ) -> BoxFuture<'_, Result<u64, Error>> {
         Box::pin(async move {
-            tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
+            let mut source = self.source(tx, index.as_deref(), &span).await?;
             let keys = span.options().keys_only();
-            match (tx, index) {
-                (None, None) => self.client.scan(keys).try_fold(0, |count, _| ready(Ok(count + 1))).await,
-                (Some(tx), None) => Ok(tx.scan(keys).await?.len() as u64),
-                (None, Some(index)) => {
-                    let mut source = Source::Snapshot(&self.client, self.index_version(&index, &span).await?);
-                    Lookup::new(Arc::clone(&self), index, span).count(&mut source).await
-                }
-                (Some(tx), Some(index)) => {
-                    let mut source = Source::Transaction(tx);
-                    self.check_finished(&mut source, &index).await?;
-                    Lookup::new(self, index, span).count(&mut source).await
-                }
+            match (index, &source) {
+                (None, Source::Latest(client)) => client.scan(keys).try_fold(0, |count, _| ready(Ok(count + 1))).await,
+                (None, _) => Ok(source.scan(keys).await?.len() as u64),
+                (Some(index), _) => Lookup::new(Arc::clone(&self), index, span).count(&mut source).await,
             }
         })
+    }
+
+    /// Returns the state in which a query reads. Fails if it uses an index that is not finished there.
+    async fn source<'a>(
+        &'a self,
+        tx: Option<&'a mut Transaction>,
+        index: Option<&RawIndex>,
+        span: &Span,
+    ) -> Result<Source<'a>, Error> {
+        let Some(tx) = tx else {
+            let Some(index) = index else { return Ok(Source::Latest(&self.client)) };
+            return Ok(Source::Snapshot(&self.client, self.index_version(index, span).await?));
+        };
+
+        self.check_namespace(tx)?;
+        let mut source = Source::Transaction(tx);
+        if let Some(index) = index {
+            self.check_finished(&mut source, index).await?;
+        }
+        Ok(source)
     }
 }
