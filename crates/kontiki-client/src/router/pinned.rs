@@ -54,7 +54,7 @@ impl Router {
                 self.target(&mut call, Aim::Leader, |map| place(map, namespace)).await.map_err(Failure::into_call)?;
             if ticket.is_none() {
                 let time = self.attempt_time(&call)?;
-                match self.ticket(&mut call, &target, namespace, time).await {
+                match Box::pin(self.ticket(&mut call, &target, namespace, time)).await {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
                         Box::pin(self.after(&mut call, &target, error, false)).await?;

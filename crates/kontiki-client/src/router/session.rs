@@ -289,7 +289,7 @@ impl Sessions {
             }
         }
 
-        let opened = open().await?;
+        let opened = Box::pin(open()).await?;
         Ok(waiter.install(opened))
     }
 

@@ -1,6 +1,7 @@
 //! Routes writes. Each atomic write has one request id, and is retried for as long as the deadline allows. Operator calls
 //! are here too, because they also go to leaders.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use kontiki_types::{
     CallError, Condition, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Reject, RequestId, SessionId, Version,
     WriteReply, limits,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::gateway::HEAD_START;
 use super::session::Ticket;
@@ -151,9 +152,13 @@ impl Router {
             limited(call, target.endpoint.as_ref(), time, target.endpoint.open_session(target.route, time), false).await
         };
 
-        let begin = Box::pin(self.sessions.begin((target.partition, namespace), open));
-        let begin = async { self.unless_deposed(target, since, begin).await.flatten() };
-        match Box::pin(tokio::time::timeout_at(call.deadline, self.supervised(target, begin))).await {
+        // Memory is most of what a waiting caller costs, and a future that is passed by value takes its room twice or more.
+        let begun = {
+            let begin = pin!(self.sessions.begin((target.partition, namespace), open));
+            let begin = pin!(self.unless_deposed(target, since, begin));
+            timeout_at(call.deadline, self.supervised(target, begin)).await
+        };
+        match begun.map(Result::flatten) {
             Ok(ticket) => {
                 // A long queue says nothing about the partition, so count only the time in which one span of numbers was used.
                 let spans = ticket.as_ref().map_or(0, |ticket| ticket.spans_waited);
