@@ -32,7 +32,8 @@ impl Results {
         let targets = [
             (LIMITED_SCAN.name, Kind::Node, Kind::Sqlite, 1.2),
             (SCAN.name, Kind::Node, Kind::Sqlite, 1.2),
-            (FIND.name, Kind::Node, Kind::Sqlite, 5.0),
+            (FIND.name, Kind::Node, Kind::Sqlite, 1.8),
+            (CACHED_GET.name, Kind::Node, Kind::RocksDb, 0.85),
             (DISK, Kind::Node, Kind::RocksDb, 1.3),
             (CACHED_GET.name, Kind::SharedRuntime, Kind::Node, 1.1),
         ];
@@ -45,7 +46,7 @@ impl Results {
         // The other stores show how much the machine gains from a second thread.
         for kind in Kind::all() {
             let name = format!("rate of {}, times one thread's", kind.name());
-            let limit = if kind == Kind::Node { Limit::AtLeast(1.7) } else { Limit::None };
+            let limit = if kind == Kind::Node { Limit::AtLeast(1.8) } else { Limit::None };
             let ratios = self.ratios((CACHED_GET.name, kind), (TWO_THREADS.name, kind));
             figures.extend(ratios.map(|ratios| figure(TWO_THREADS.name, &name, &ratios, "times", limit)));
         }
