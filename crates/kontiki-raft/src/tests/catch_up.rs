@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kontiki_types::{NodeId, ReplicaId};
+use kontiki_storage::log::Record;
+use kontiki_types::{Bytes, NodeId, PartitionId, ReplicaId};
 
 use crate::testing::cluster::{Cluster, eventually, get, put, seen};
 use crate::{Group, LogRetention, SnapshotOptions};
@@ -122,7 +123,11 @@ async fn the_log_is_not_kept_for_a_node_that_stays_away() {
 
 /// Starts a single voter whose log always exceeds its size limit, and begins a two-second snapshot transfer to a learner.
 async fn slow_transfer(keeps_log: bool) -> (Cluster, Group, ReplicaId) {
-    let retention = LogRetention { node_bytes: 1024, every_ms: 5, ..LogRetention::default() };
+    slow_transfer_within(1024, keeps_log).await
+}
+
+async fn slow_transfer_within(node_bytes: u64, keeps_log: bool) -> (Cluster, Group, ReplicaId) {
+    let retention = LogRetention { node_bytes, every_ms: 5, ..LogRetention::default() };
     let snapshots = SnapshotOptions { bytes_per_second: 256 * 1024, ..SnapshotOptions::default() };
     let mut cluster = Cluster::start_as(1, retention, snapshots).await;
     let leader = cluster.leader().await;
@@ -194,6 +199,30 @@ async fn a_transfer_keeps_the_log_that_follows_it() {
     let failed = cluster.groups(0).snapshot_stats().failed;
     cluster.caught_up(replica).await;
     assert_eq!((cluster.groups(0).snapshot_stats().failed, cluster.groups(1).snapshot_stats().installed), (failed, 1));
+}
+
+/// A relocation holds up all writes of the node, which a healthy one must be spared.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_entries_that_a_transfer_keeps_are_not_relocated() {
+    let (cluster, leader, _) = slow_transfer_within(2 << 20, false).await;
+    let groups = cluster.groups(0);
+    write(&leader, "new", 1).await;
+    let newest = groups.log_reader().last_index(leader.partition()).expect("has entries");
+    let segment = || groups.log_reader().segment_of(leader.partition(), newest);
+    let before = segment();
+
+    // Another group takes the log beyond its limit, and leaves no live entry.
+    let group = PartitionId(9);
+    for index in 0..10 {
+        let entry = Record::Entry { group, index, head: Bytes::new(), body: vec![0; 500 * VALUE_BYTES].into() };
+        groups.log_queue().push_and_wait(vec![entry, Record::Forget { group }]).await.expect("writes");
+    }
+
+    eventually("the transfer ends", async || {
+        assert!([before, None].contains(&segment()), "the entry was moved");
+        leader.outgoing().floor().is_none()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

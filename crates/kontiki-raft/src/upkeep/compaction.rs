@@ -131,8 +131,12 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp, relocati
     }
 
     let trimmed = trim_and_report(groups, trims).await;
-    if needed_bytes > retention.node_bytes {
-        relocation.free_segments(groups, &trimmed).await;
+    let Some(oldest) = groups.log_reader().pinned_by().filter(|oldest| !trimmed.contains(oldest)) else { return };
+
+    // A transfer keeps its entries on purpose, up to a limit of its own.
+    let factor = if groups.transfer_floor(oldest).is_some() { TRANSFER_LOG_FACTOR } else { 1 };
+    if needed_bytes > retention.node_bytes.saturating_mul(factor) {
+        relocation.free_segments(groups, oldest).await;
     }
 }
 

@@ -3,8 +3,6 @@
 //!
 //! **Invariant:** no entry is given up, because it may be the only copy of an acknowledged write.
 
-use std::collections::BTreeSet;
-
 use kontiki_types::PartitionId;
 use tokio::time::{Duration, Instant};
 
@@ -20,11 +18,9 @@ pub(super) struct Relocation {
 }
 
 impl Relocation {
-    /// Relocates, unless the oldest segment is held by a group that has just been `trimmed`. Call it only while the log exceeds its
-    /// size limit, because every group that can be trimmed then is.
-    pub(super) async fn free_segments(&mut self, groups: &Groups, trimmed: &BTreeSet<PartitionId>) {
-        let Some(partition) = groups.log_reader().pinned_by() else { return };
-        if trimmed.contains(&partition) || self.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
+    /// Frees segments after the oldest one, which `partition` holds although the log exceeds its size limit.
+    pub(super) async fn free_segments(&mut self, groups: &Groups, partition: PartitionId) {
+        if self.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
             return;
         }
 
