@@ -6,6 +6,8 @@ use kontiki::recipes::{Job, Queue, Table};
 use kontiki::{Client, Error, Level, WriteBatch, limits};
 use tokio::task::JoinHandle;
 
+type Task<T> = JoinHandle<Result<T, Error>>;
+
 const _: Level = Level::WRITE_LIMITS;
 const _: [usize; 4] = [
     limits::WRITE_RAISED_OPS_MAX,
@@ -17,10 +19,10 @@ const _: [usize; 4] = [
 const _: fn(Duration, String) -> WriteBatch = |ttl, line| WriteBatch::new().append_for(ttl, "history/", line);
 const _: fn(&Queue, Duration) -> Result<WriteBatch, Error> = |queue, delay| queue.pushing_after(delay, "order/7", b"remind");
 
-const _: fn(Queue, Duration) -> JoinHandle<Result<(), Error>> =
+const _: fn(Queue, Duration) -> Task<()> =
     |queue, delay| tokio::spawn(async move { queue.push_after(delay, "order/7", b"remind").await });
 
-const _: fn(Table<String, u64>) -> JoinHandle<Result<u64, Error>> = |table| {
+const _: fn(Table<String, u64>) -> Task<u64> = |table| {
     tokio::spawn(async move {
         let _: Vec<Option<u64>> = table.get_many(["anna", "bert"]).await?;
         let rows: u64 = table.range(..).count().await?;
@@ -28,7 +30,7 @@ const _: fn(Table<String, u64>) -> JoinHandle<Result<u64, Error>> = |table| {
     })
 };
 
-const _: fn(Client, Table<u64, String>, Job) -> JoinHandle<Result<u64, Error>> = |client, table, job| {
+const _: fn(Client, Table<u64, String>, Job) -> Task<u64> = |client, table, job| {
     tokio::spawn(async move {
         let work = client.transact(async |tx| {
             let _: Vec<Option<String>> = table.get_many_in(tx, &[1, 2]).await?;
