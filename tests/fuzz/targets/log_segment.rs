@@ -33,7 +33,10 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     };
     let expected = entries(&log);
 
-    log.relocate(drop).expect("relocates");
+    // Only a sealed segment is replaced.
+    log.shrink().expect("rolls");
+    // It fails, and changes nothing, if a header has bounds that no records lead to.
+    let _ = log.relocate(drop);
     drop(log);
     let (log, after) = open().expect("opens again");
     assert_eq!(after.groups, before.groups);

@@ -111,6 +111,11 @@ impl Log {
             self.copy_entries(copy, *group, *first)?;
         }
 
+        // A header can hold bounds that no records lead to.
+        if copy.index.hard_states() != self.shared.state.read().index.hard_states() {
+            return Err(refused("a relocation would change a group's hard state".to_owned()));
+        }
+
         // Damage to the last frame would pass for a torn write, so that frame has no effect.
         let no_change = firsts.first().map(|(group, _)| Record::Truncate { group: *group, from: u64::MAX });
         copy.append(no_change.as_slice(), self.frame_bytes_max)
@@ -177,7 +182,7 @@ fn hard_state_records(start: &Header, now: &Index, from: u64) -> Vec<Record> {
         if first_copied == first {
             records.push(Record::Forget { group });
             // Only an entry can set a first index that does not follow a purge. The truncation removes it again.
-            if next.is_some() && purged.map(|upto| upto + 1) != Some(first) {
+            if next.is_some() && purged.and_then(|upto| upto.checked_add(1)) != Some(first) {
                 records.push(Record::Entry { group, index: first, head: Bytes::new(), body: Bytes::new() });
             }
         }
@@ -208,8 +213,7 @@ impl Replacement {
             // No frame is visible before all are durable.
             let bytes = frame.finish(self.id, self.sequence, self.sequence - 1);
             self.draft.write(self.tail, bytes).map_err(early)?;
-            let indexed = self.index.apply_frame(self.id, self.tail, now);
-            indexed.map_err(|detail| Obstacle::Write(Failure::Before(Fault::Invariant(detail))))?;
+            self.index.apply_frame(self.id, self.tail, now).map_err(refused)?;
 
             self.tail += bytes.len() as u64;
             self.sequence += 1;
@@ -221,4 +225,34 @@ impl Replacement {
 
 fn early(fault: Fault) -> Obstacle {
     Obstacle::Write(classify_early_fault(fault))
+}
+
+fn refused(detail: String) -> Obstacle {
+    Obstacle::Write(Failure::Before(Fault::Invariant(detail)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use kontiki_types::StoreId;
+
+    use super::*;
+    use crate::disk::SimulatedDisk;
+    use crate::log::LogOptions;
+
+    #[test]
+    fn impossible_bounds_fail_a_relocation_but_not_the_log() {
+        for purged in [9, u64::MAX] {
+            let options = LogOptions { segment_bytes: 1024, ..LogOptions::default() };
+            let (mut log, _) = Log::open(Arc::new(SimulatedDisk::new(1)), StoreId::default(), options).expect("opens");
+            let entry = Record::Entry { group: PartitionId(1), index: 0, head: Bytes::new(), body: Bytes::new() };
+            log.write(&[entry]).and_then(|()| log.shrink()).expect("writes");
+
+            let mut odd = GroupIndex::default();
+            odd.hard.bounds = Bounds { first: 3, next: Some(3), purged: Some(purged) };
+            log.shared.state.write().index.groups.insert(PartitionId(2), odd);
+            assert!(matches!(log.relocate(drop), Err(Fault::Invariant(_))) && log.is_alive());
+        }
+    }
 }
