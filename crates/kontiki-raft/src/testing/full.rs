@@ -33,6 +33,8 @@ pub(crate) struct Troubles {
     pub(crate) stuck: AtomicBool,
     /// Like `stuck`, but permanent, because a table is damaged.
     pub(crate) damaged: AtomicBool,
+    /// The next compaction drops nothing, as if one of RocksDB's own had taken its tables.
+    pub(crate) skips_compaction: AtomicBool,
     /// There is no space for another log segment.
     pub(crate) log_full: AtomicBool,
     /// Reads of the log fail.
@@ -131,6 +133,9 @@ impl Engine for Fillable {
         self.engine.sample(from, to, records_max)
     }
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault> {
+        if self.troubles.skips_compaction.swap(false, Ordering::SeqCst) {
+            return Ok(());
+        }
         self.engine.compact(from, to)
     }
 

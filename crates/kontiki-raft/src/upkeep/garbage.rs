@@ -133,9 +133,17 @@ async fn reclaim(groups: &Groups, candidate: Candidate, seed: u64) -> Result<Ver
     let engine = groups.engine().clone();
     let least_bytes = groups.config().history.reclaim_bytes_min;
     let work = move || {
-        let verdict = examine(&*engine, &candidate, least_bytes, seed)?;
+        let examine = || examine(&*engine, &candidate, least_bytes, seed);
+        let compact = || engine.compact(&candidate.part.from, &candidate.part.to);
+
+        let verdict = examine()?;
         if matches!(verdict, Verdict::Compact(_)) {
-            engine.compact(&candidate.part.from, &candidate.part.to)?;
+            compact()?;
+            // RocksDB skips the tables that its own compactions write meanwhile, although those may use an earlier horizon. A
+            // process that is stopping has no next round for them.
+            if matches!(examine()?, Verdict::Compact(_)) {
+                compact()?;
+            }
         }
         Ok(verdict)
     };
@@ -164,6 +172,7 @@ fn examine(engine: &dyn Engine, candidate: &Candidate, least_bytes: u64, seed: u
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::sync::atomic::Ordering;
 
     use kontiki_storage::engine::{Batch, RocksEngine, RocksOptions};
     use kontiki_types::{KeyRange, NamespaceId, key};
@@ -209,6 +218,24 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let engine = overwritten(&folder, &[100_000]);
         assert!(is_compacted(&*engine, Part { bytes: 1000, ..part_of(&*engine, 1) }));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_round_removes_the_garbage_that_a_compaction_has_skipped() {
+        let cluster = Cluster::start_with(1, crate::LogRetention::default()).await;
+        let leader = cluster.leader().await;
+        let groups = cluster.groups(0);
+        for _ in 0..21 {
+            cluster.write("k", &"v".repeat(300_000)).await;
+        }
+        leader.advance_horizon(leader.reader().clock()).await.expect("moves");
+        groups.flush().await.expect("flushes");
+
+        cluster.nodes[0].troubles.skips_compaction.store(true, Ordering::SeqCst);
+        let mut compactor = Compactor::default();
+        compactor.round(groups, 1).await.expect("compacts");
+        let (candidate, _) = compactor.parts.values().next().expect("a part");
+        assert_eq!(Garbage::count(&**groups.engine(), &candidate.part).expect("counts").dead_bytes, 0);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
