@@ -208,8 +208,6 @@ async fn the_entries_that_a_transfer_keeps_are_not_relocated() {
     let groups = cluster.groups(0);
     write(&leader, "new", 1).await;
     let newest = groups.log_reader().last_index(leader.partition()).expect("has entries");
-    let segment = || groups.log_reader().segment_of(leader.partition(), newest);
-    let before = segment();
 
     // Another group takes the log beyond its limit, and leaves no live entry.
     let group = PartitionId(9);
@@ -218,11 +216,8 @@ async fn the_entries_that_a_transfer_keeps_are_not_relocated() {
         groups.log_queue().push_and_wait(vec![entry, Record::Forget { group }]).await.expect("writes");
     }
 
-    eventually("the transfer ends", async || {
-        assert!([before, None].contains(&segment()), "the entry was moved");
-        leader.outgoing().floor().is_none()
-    })
-    .await;
+    eventually("the log is within its limit", async || groups.log_reader().needed_bytes() <= 2 << 20).await;
+    assert_eq!(groups.log_reader().segment_of(leader.partition(), newest), None, "the entry was moved, not purged");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -133,11 +133,19 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp, relocati
     let trimmed = trim_and_report(groups, trims).await;
     let Some(oldest) = groups.log_reader().pinned_by().filter(|oldest| !trimmed.contains(oldest)) else { return };
 
-    // A transfer keeps its entries on purpose, up to a limit of its own.
-    let factor = if groups.transfer_floor(oldest).is_some() { TRANSFER_LOG_FACTOR } else { 1 };
+    // A replica that could purge its first entry keeps it for another replica, which is about to catch up.
+    let factor = if has_applied_first_entry(groups, oldest) { TRANSFER_LOG_FACTOR } else { 1 };
     if needed_bytes > retention.node_bytes.saturating_mul(factor) {
         relocation.free_segments(groups, oldest).await;
     }
+}
+
+/// Returns whether a partition's replica is running, and has applied the first entry of its log.
+fn has_applied_first_entry(groups: &Groups, partition: PartitionId) -> bool {
+    let running = groups.get(partition).filter(|group| group.fault().is_none());
+    let applied = running.and_then(|group| group.progress().applied().0);
+    let kept = groups.log_reader().footprint(partition);
+    applied.zip(kept).is_some_and(|(applied, kept)| applied.index >= kept.first)
 }
 
 /// Trims logs, and returns the partitions for which that has succeeded.
