@@ -305,6 +305,7 @@ impl Stuck {
 fn a_relocation_copies_scattered_entries() {
     let mut stuck = Stuck::new(10);
     assert_eq!(stuck.work().0, 1);
+    assert!(!stuck.log.reader().has_unreadable_segment());
     stuck.check_after_crash();
 }
 
@@ -327,6 +328,7 @@ fn a_relocation_keeps_an_unreadable_segment_and_frees_the_later_ones() {
         let (most, damage) = stuck.work();
         assert!(matches!(damage[..], [Fault::Corrupt { .. }]), "{damage:?}");
         assert_eq!(most, 2);
+        assert!(stuck.log.reader().has_unreadable_segment());
         flip(&stuck.run.disk);
         stuck.check_after_crash();
     }

@@ -150,8 +150,6 @@ pub struct Log {
     next_sequence: u64,
     /// All frames up to this sequence number are durable.
     synced: u64,
-    /// The newest segment that a relocation could not read, or 0.
-    unreadable: u64,
     /// The fault that poisoned this log.
     poison: Option<Fault>,
 }
@@ -180,7 +178,7 @@ impl Log {
         let groups = index.groups.iter().map(|(group, found)| (*group, found.recovered()));
         let recovered = Recovered { groups: groups.collect(), torn };
         let shared = Shared::default();
-        *shared.state.write() = reader::State { index, segments, tail };
+        *shared.state.write() = reader::State { index, segments, tail, unreadable: 0 };
         let log = Self {
             shared: Arc::new(shared),
             store,
@@ -192,7 +190,6 @@ impl Log {
             filled,
             next_sequence,
             synced: next_sequence - 1,
-            unreadable: 0,
             poison: None,
         };
         Ok((log, recovered))

@@ -35,6 +35,8 @@ pub(crate) struct State {
     pub(crate) segments: BTreeMap<u64, Arc<Segment>>,
     /// The bytes written to the newest segment.
     pub(crate) tail: u64,
+    /// The newest segment that a relocation could not read, or 0.
+    pub(crate) unreadable: u64,
 }
 
 /// The space that a group occupies in the log.
@@ -186,6 +188,12 @@ impl LogReader {
     /// Returns the number of segments.
     pub fn segments(&self) -> usize {
         self.shared.state.read().segments.len()
+    }
+
+    /// Returns whether the log still has a segment that a relocation could not read. Such a log cannot be opened again.
+    pub fn has_unreadable_segment(&self) -> bool {
+        let state = self.shared.state.read();
+        state.segments.contains_key(&state.unreadable)
     }
 
     /// The group that keeps the oldest segment from being recycled: purge it first if the log is over its budget.

@@ -58,13 +58,13 @@ impl Log {
     pub fn relocate(&mut self, mut on_damage: impl FnMut(Fault)) -> Result<(), Fault> {
         self.sync()?;
         loop {
-            let plan = plan(&self.shared.state.read(), self.unreadable);
+            let plan = plan(&self.shared.state.read());
             let Some(plan) = plan else { return Ok(()) };
 
             match self.replace_segments(plan) {
                 Ok(()) => return Ok(()),
                 Err(Obstacle::Unreadable { segment, fault }) => {
-                    self.unreadable = segment;
+                    self.shared.state.write().unreadable = segment;
                     on_damage(fault);
                 }
                 Err(Obstacle::Write(Failure::Before(fault))) => return Err(fault),
@@ -138,8 +138,8 @@ impl Log {
     }
 }
 
-/// Chooses the segments whose replacement frees the most, less twice the bytes to copy. Only those after `unreadable` are eligible.
-fn plan(state: &State, unreadable: u64) -> Option<Plan> {
+/// Chooses the segments whose replacement frees the most, less twice the bytes to copy. Only those after an unreadable one are eligible.
+fn plan(state: &State) -> Option<Plan> {
     let (_, oldest) = state.index.oldest()?;
     let mut live_bytes = BTreeMap::<u64, u64>::new();
     for (_, location) in state.index.groups.values().flat_map(|group| group.locations(0, u64::MAX)) {
@@ -151,7 +151,7 @@ fn plan(state: &State, unreadable: u64) -> Option<Plan> {
     let mut best_gain = 0;
     let mut freed = 0;
     let mut entry_bytes = 0;
-    for (at, (id, segment)) in state.segments.range(oldest.max(unreadable + 1)..).rev().enumerate() {
+    for (at, (id, segment)) in state.segments.range(oldest.max(state.unreadable + 1)..).rev().enumerate() {
         entry_bytes += live_bytes.get(id).unwrap_or(&0);
         if entry_bytes > if best.is_some() { COPY_BYTES_USUAL } else { COPY_BYTES_MAX } {
             break;

@@ -12,10 +12,10 @@ use tokio::time::sleep;
 
 use super::diverged;
 use crate::cluster::members::replication::way_to_three_replicas;
-use crate::state::Replicas;
 use crate::state::fitness::Fitness;
 use crate::state::peers::Condition;
 use crate::state::this_node::ThisNode;
+use crate::state::{Problems, Replicas};
 
 const POLL_EVERY: Duration = Duration::from_millis(250);
 
@@ -24,6 +24,7 @@ pub(crate) async fn run(this: ThisNode) {
     loop {
         sleep(POLL_EVERY).await;
         note_damage(&this).await;
+        note_log_damage(&this.replicas, &this.problems);
         diverged::note(&this);
         if this.fitness.is_cut_off(this.node) {
             resign(&this.fitness, &this.replicas).await;
@@ -53,6 +54,20 @@ async fn note_damage(this: &ThisNode) {
         Problem::new(code::DATA_DAMAGED, severity, format!("a data file of {node} is damaged; its log names it"), remedy).on(node)
     });
     this.problems.note("damage", problem);
+}
+
+/// Reports damage among the entries of a replica that cannot be trimmed. The other replicas serve on, but only until a restart.
+fn note_log_damage(replicas: &Replicas, problems: &Problems) {
+    let node = replicas.node;
+    let is_damaged = replicas.groups().is_some_and(|groups| groups.log_reader().has_unreadable_segment());
+    let problem = is_damaged.then(|| {
+        let what =
+            format!("a segment of the raft log of {node} cannot be read, so the node may not start again; its log names it");
+        let remedy = "check its disk, and keep it running until its stopped replica is repaired or has a majority, which frees \
+                      the segment; or replace the node";
+        Problem::new(code::DATA_DAMAGED, Severity::Warning, what, remedy).on(node)
+    });
+    problems.note("log damage", problem);
 }
 
 async fn hand_over(this: &ThisNode) {
