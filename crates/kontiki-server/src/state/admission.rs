@@ -2,7 +2,6 @@
 //! immediately with a retry delay, because a queue in front of an overloaded node only makes all callers late. Raft
 //! messages bypass admission control, so that they never wait behind user load.
 
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,7 +12,7 @@ use kontiki_types::{NamespaceId, Read, Retry};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::base::options::AdmissionOptions;
-use crate::state::paused::{InlineBudget, PausedStreams};
+use crate::state::paused::{InlineBudget, PausedStreams, hold_if_waiting};
 use crate::state::tenants::{Crowd, Tenants};
 
 /// The retry delay for a rejected caller, in ms. It is a few times the duration of a request on a busy node.
@@ -159,15 +158,8 @@ impl<'a> Room<'a> {
 
     /// Awaits a call, which takes the slots only once it has to wait. A call that never waits is limited by the number of threads,
     /// and so need not write to a counter that they all share.
-    pub(crate) fn take_if_waiting<F: Future>(self, mut call: Pin<&mut F>) -> impl Future<Output = F::Output> {
-        let mut admitted = None;
-        poll_fn(move |cx| {
-            let polled = call.as_mut().poll(cx);
-            if polled.is_pending() && admitted.is_none() {
-                admitted = Some(self.take());
-            }
-            polled
-        })
+    pub(crate) fn take_if_waiting<F: Future>(self, call: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        hold_if_waiting(call, move || self.take())
     }
 }
 

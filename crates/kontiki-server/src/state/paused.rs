@@ -94,15 +94,22 @@ impl InlineBudget {
 
     /// Awaits a call, which takes a share only once it has to wait. Until then its caller cannot stop polling it. The budget can
     /// thus be exceeded by one call for each thread.
-    pub(crate) fn count_if_waiting<F: Future>(&self, mut call: Pin<&mut F>) -> impl Future<Output = F::Output> {
-        let mut share = None;
-        poll_fn(move |cx| {
-            let polled = call.as_mut().poll(cx);
-            if polled.is_pending() && share.is_none() {
-                self.taken.fetch_add(1, Ordering::Relaxed);
-                share = Some(InlineShare(Some(self.taken.clone()), 1));
-            }
-            polled
+    pub(crate) fn count_if_waiting<F: Future>(&self, call: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        hold_if_waiting(call, || {
+            self.taken.fetch_add(1, Ordering::Relaxed);
+            InlineShare(Some(self.taken.clone()), 1)
         })
     }
+}
+
+/// Awaits a call. If it has to wait, the result of `take` is held from then until the returned future is dropped.
+pub(super) fn hold_if_waiting<F: Future, T>(mut call: Pin<&mut F>, take: impl Fn() -> T) -> impl Future<Output = F::Output> {
+    let mut held = None;
+    poll_fn(move |cx| {
+        let polled = call.as_mut().poll(cx);
+        if polled.is_pending() {
+            held.get_or_insert_with(&take);
+        }
+        polled
+    })
 }
