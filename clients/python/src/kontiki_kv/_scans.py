@@ -1,6 +1,7 @@
 """Remembers what one run of a transaction has scanned: the ranges for its commit, and the rows for its later gets."""
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Collection
 
 from ._barrier import union
 from ._outside import Outside, Span
@@ -18,21 +19,24 @@ class Scans:
         """The version at which each range was read."""
         self._outside = outside
         self._keys: set[bytes] = set()
-        self._rows: dict[bytes, kv_pb2.Lookup] = {}
+        self._rows: dict[bytes, tuple[kv_pb2.ScanResponse, int]] = {}
+        """The page of each kept row, and its position there. A copy of each row would double the time of a scan."""
         self._kept_bytes = 0
         self._calls = outside.calls
 
-    def note_rows(self, page: kv_pb2.ScanResponse) -> None:
+    def note_rows(self, page: kv_pb2.ScanResponse, keys: Collection[bytes]) -> None:
+        """Takes a page, and the keys of its rows in the same order."""
         self._forget_after_call()
-        self._keys.update(row.key for row in page.rows)
+        self._keys.update(keys)
         self._kept_bytes += page.ByteSize()
         if self._kept_bytes <= _KEPT_BYTES_MAX:
-            self._rows.update((row.key, kv_pb2.Lookup(row=row, clock=page.snapshot_version)) for row in page.rows)
+            self._rows.update((key, (page, at)) for at, key in enumerate(keys))
 
     def look_up(self, keys: list[bytes]) -> dict[bytes, kv_pb2.Lookup]:
         """Returns those of the keys whose rows are kept."""
         self._forget_after_call()
-        return {key: self._rows[key] for key in keys if key in self._rows}
+        kept = {key: self._rows[key] for key in keys if key in self._rows}
+        return {key: kv_pb2.Lookup(row=page.rows[at], clock=page.snapshot_version) for key, (page, at) in kept.items()}
 
     def _forget_after_call(self) -> None:
         """A body that has called the client may know of newer writes than the kept rows show."""

@@ -94,7 +94,8 @@ class Transaction:
                 unread = (low, page.resume) if reverse else (page.resume, high)
             low, high = covered(low, high, page, reverse)
 
-            self._scans.note_rows(page)
+            stored = {row.key: row_of(row) for row in page.rows}
+            self._scans.note_rows(page, stored)
             since = page.snapshot_version
             if last and (room or not page.rows):
                 # A concurrent scan of the same keys may have extended that range already.
@@ -106,7 +107,7 @@ class Transaction:
             self._scans.ranges[last] = min(since, self._scans.ranges.get(last, since))
             room = 0 if page.ByteSize() >= PAGE_BYTES_MAX else room - len(page.rows)
 
-            merged = {row.key: row_of(row) for row in page.rows} | self._own_rows(low, high)
+            merged = stored | self._own_rows(low, high)
             rows += sorted(filter(None, merged.values()), reverse=reverse)
         return rows[:wanted]
 
