@@ -373,60 +373,19 @@ def test_ambiguous_write_outside_a_transaction_is_not_repeated(db, monkeypatch):
     assert db.get("attempts").value == b"1"
 
 
-@pytest.mark.parametrize("is_ambiguous", [False, True])
-def test_exception_after_an_outside_add_stands_although_a_read_is_outdated(db, split, monkeypatch, is_ambiguous):
-    call = _connection.Connection.call
-
-    async def lose_reply(self, method, *args):
-        response = await call(self, method, *args)
-        if method is _connection.WRITE and is_ambiguous:
-            raise kv.AmbiguousError("the reply is lost")
-        return response
-
-    def body(tx):
-        db.get("settings")
-        tx.get("a")
-        tx.scan("k/")
-        with monkeypatch.context() as patch, suppress(kv.AmbiguousError):
-            patch.setattr(_connection.Connection, "call", lose_reply)
-            db.add("refusals")
-        tx.get("z")
-        if not runs:
+def test_exception_is_dropped_if_an_outside_add_has_seen_a_newer_state(db):
+    def book(tx):
+        capacity, _ = tx.batch_get(["capacity", "open"])
+        if capacity.value == b"10":
             with ThreadPoolExecutor(1) as pool:
-                pool.submit(db.write, Batch().put("a", "").put("k/1", "")).result()
-        runs.append(None)
-        raise KeyError("own")
+                pool.submit(db.write, Batch().put("capacity", "20").add("seats", 1)).result()
+        seat = db.add("seats")
+        if seat > int(capacity.value):
+            raise KeyError("sold out")
+        return seat
 
-    runs = []
-    split("m")
-    monkeypatch.setattr(_transaction, "_ERROR_CHECK_MAX", 60.0)
-    with pytest.raises(KeyError, match="own"):
-        db.transact(body)
-    assert db.get("refusals").value == b"1"
-
-
-@pytest.mark.parametrize("cause", ["torn get", "torn scan", "own write", "newer get", "failed condition"])
-def test_exception_after_an_outside_add_is_dropped_if_the_body_has_seen_two_states(db, monkeypatch, cause):
-    def body(tx):
-        db.add("runs")
-        a = tx.scan("a") if cause == "torn scan" else tx.get("a")
-        tx.get("b")
-        if a:
-            return
-
-        if cause == "own write":
-            db.put("a", "")
-        else:
-            with ThreadPoolExecutor(1) as pool:
-                pool.submit(db.write, Batch().put("a", "").put("z", "")).result()
-        if cause == "failed condition":
-            db.write(Batch().if_absent("a").put("a", ""))
-        if cause == "own write" or (db if cause == "newer get" else tx).get("z"):
-            raise KeyError("a")
-
-    monkeypatch.setattr(_transaction, "_ERROR_CHECK_MAX", 60.0)
-    db.transact(body)
-    assert db.get("runs").value == b"2"
+    db.write(Batch().put("capacity", "10").put("seats", "9"))
+    assert db.transact(book) == 12
 
 
 @pytest.mark.parametrize("swallows", [False, True])

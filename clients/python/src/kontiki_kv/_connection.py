@@ -37,7 +37,6 @@ _random = random.SystemRandom()
 
 
 BATCH_GET = Method("Kv/BatchGet", kv_pb2.BatchGetResponse)
-CHANGES = Method("Kv/Changes", kv_pb2.ChangesResponse, streams=True)
 GET = Method("Kv/Get", kv_pb2.GetResponse)
 IDENTIFY = Method("Cluster/Partitions", cluster_pb2.PartitionsResponse)
 NAMESPACES = Method("Namespaces/List", namespace_pb2.ListNamespacesResponse)
@@ -193,8 +192,7 @@ class Connection:
         while (started := monotonic()) < deadline:
             until = min(started + (TRIAL_TIMEOUT if is_trial else timeout), deadline)
             outcome = await process.runtime.in_worker(partial(self._attempt, process, node, method, payload, until, is_trial))
-            is_refused = isinstance(outcome, errors.Failure) and isinstance(outcome.error, errors.ConditionFailedError)
-            note_call(self, is_read=is_refused or method in (GET, BATCH_GET, SCAN))
+            note_call(self)
             if not isinstance(outcome, errors.Failure):
                 if retries:
                     self.node = node

@@ -81,10 +81,6 @@ class Outside:
         """The replies and failures that the body has received through the client."""
         self.has_called = False
         """Whether the body has used the client since the run took its snapshot."""
-        self.has_read = False
-        """Whether the body has read through the client since the run's first read. A failed condition counts as a read."""
-        self.has_added = False
-        """Whether the run may have changed a counter through the client."""
 
     @property
     def has_writes(self) -> bool:
@@ -95,7 +91,6 @@ class Outside:
         enclosing = RUNNING.get()
         self._written = []
         self._has_unsettled_write = False
-        self.has_added = False
         self._is_running = True
         try:
             RUNNING.set((*enclosing, self))
@@ -135,7 +130,6 @@ class Outside:
         if not self._sees(writer, request):
             return
 
-        self.has_added |= any(op.HasField("add") for op in request.ops)
         kind = _kind_of_puts(request)
         for op, result in zip(request.ops, response.results, strict=False):
             if (span := _span(op)) and (not _is_delete(op) or result.delete.existed or result.delete_range.deleted):
@@ -148,7 +142,6 @@ class Outside:
 
         spans = [(span, op) for op in request.ops if (span := _span(op))]
         self._has_unsettled_write |= bool(spans)
-        self.has_added |= any(op.HasField("add") for op in request.ops)
         if _kind_of_puts(request) is _Kind.UPDATE:
             self._written += [(span, request.after_version + 1, _Kind.UPDATE) for span, op in spans if not _is_delete(op)]
 
@@ -159,18 +152,14 @@ class Outside:
         if self._partial and not has_writes:
             raise _mistake(self._partial)
 
-    def overwrites(self, reads: dict[Span, int]) -> list[_Overwrite]:
-        """Takes the version at which each span was read, and returns the run's writes that have invalidated one."""
-        return [
+    def note_conflict(self, reads: dict[Span, int], buffered: Collection[bytes]) -> None:
+        """Takes the version at which each span was read, and raises if further runs would not converge."""
+        own = [
             _Overwrite(read, span, kind)
             for read, since in reads.items()
             for span, version, kind in self._written
             if since < version and _overlap(read, span)
         ]
-
-    def note_conflict(self, reads: dict[Span, int], buffered: Collection[bytes]) -> None:
-        """Takes the version at which each span was read, and raises if further runs would not converge."""
-        own = self.overwrites(reads)
 
         # An outside write to a key that the transaction writes too plays a rival. It is no misplaced part of the work.
         if own and buffered and not any(_overlap((key, key + b"\0"), one.read) for key in buffered for one in own):
@@ -189,13 +178,12 @@ class Outside:
         self._puts += puts
 
 
-def note_call(connection: object, is_read: bool) -> None:
+def note_call(connection: object) -> None:
     """Reports a reply or a failure to the transactions whose bodies have received it."""
     for outside in RUNNING.get():
         if outside._is_running and outside._connection is connection:
             outside.calls += 1
             outside.has_called = True
-            outside.has_read |= is_read
 
 
 def _mistake(read: Span) -> InvalidError:

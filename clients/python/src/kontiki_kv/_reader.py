@@ -28,7 +28,6 @@ class Reader:
         self._deadline = deadline
         self._outside = outside
         self._barriers = barriers
-        self._has_begun = False
         self._has_read = False
 
     async def look_up(self, asked: list[bytes], unknown: list[bytes]) -> list[kv_pb2.Lookup]:
@@ -48,10 +47,6 @@ class Reader:
         return await self._read(send, lambda page: [covered(request.start, request.end, page, request.reverse)])
 
     async def _read(self, send: Callable[[kv_pb2.ReadLevel | None], Awaitable[R]], spans_of: Callable[[R], list[Span]]) -> R:
-        if not self._has_begun:
-            self._has_begun = True
-            self._outside.has_read = False
-
         with self._outside.unwatched():
             await self._begin()
             if snapshot := self.snapshot:

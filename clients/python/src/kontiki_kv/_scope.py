@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from ._clock import monotonic
-from ._connection import BATCH_GET, CHANGES, PARTITIONS, SCAN, VALIDATE, Connection
+from ._connection import BATCH_GET, PARTITIONS, SCAN, VALIDATE, Connection
 from ._errors import InvalidError
 from ._proto import cluster_pb2, kv_pb2
 from ._session import Writer
@@ -45,14 +45,6 @@ class Scope:
             if not (await self.connection.call(VALIDATE, request, min(deadline, monotonic() + call_timeout))).unchanged:
                 return False
         return True
-
-    async def was_unchanged(self, start: bytes, end: bytes, since: int, until: int, deadline: float) -> bool:
-        """Returns whether a range is known to have had no write between two versions."""
-        request = kv_pb2.ChangesRequest(
-            start=start, end=end, after_version=since, snapshot_version=until, page_bytes_max=1, namespace_id=self.namespace_id
-        )
-        page = await self.connection.call(CHANGES, request, deadline)
-        return not page.changes and not page.HasField("resume")
 
     async def look_up(self, keys: list[bytes], level: kv_pb2.ReadLevel | None, deadline: float) -> list[kv_pb2.Lookup]:
         if not keys:

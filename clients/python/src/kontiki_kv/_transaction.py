@@ -159,36 +159,10 @@ class Transaction:
         if isinstance(error, (AmbiguousError, UnavailableError)) or _is_from_signal_handler(error):
             return True
         timeout = min(_ERROR_CHECK_MAX, (self._deadline - monotonic()) / 2)
-        deadline = monotonic() + timeout
         try:
-            if await self._validate(timeout):
-                return True
+            return await self._validate(timeout)
         except KontikiError:
             return True
-
-        # Another run would count twice. It is still needed if the body may have seen two states of the store.
-        outside = self._outside
-        if not outside.has_added or outside.has_read or outside.overwrites(self._read_set()):
-            return False
-        try:
-            return await self._was_consistent(deadline)
-        except KontikiError:
-            return False
-
-    async def _was_consistent(self, deadline: float) -> bool:
-        """Returns whether all reads were true at the version of the newest write that one of them may reflect."""
-        versions = [lookup.row.version or lookup.clock for lookup in self._keys.values()]
-        newest = max([*versions, *self._scans.ranges.values()])
-
-        behind = [key for key, lookup in self._keys.items() if lookup.clock < newest]
-        found = await self._scope.look_up(behind, kv_pb2.ReadLevel(snapshot_version=newest), deadline)
-        if any(lookup.row.version != self._keys[key].row.version for key, lookup in zip(behind, found, strict=True)):
-            return False
-
-        for (start, end), since in self._scans.ranges.items():
-            if since < newest and not await self._scope.was_unchanged(start, end, since, newest, deadline):
-                return False
-        return True
 
     async def _commit(self) -> bool:
         """Returns false after a conflict."""

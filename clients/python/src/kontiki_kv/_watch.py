@@ -153,7 +153,7 @@ class Watch:
             for event in part.events
         ]
         self._connection.observe(max((event.version for event in events), default=0))
-        note_call(self._connection, is_read=True)
+        note_call(self._connection)
         self._unread = Update(events, response.mark, None, parts[0].restarts)
         self._parts, stream.head = [], stream.head.following
         self._create.mark, self._complete_at, self._has_started = response.mark, complete_at, True
