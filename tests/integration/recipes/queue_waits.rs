@@ -1,13 +1,16 @@
 //! A job waits only for its own order key or a free slot, whatever other jobs do and however lanes move.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, Error, WriteBatch};
+use kontiki::{Client, Error, Node, WriteBatch};
 use kontiki_recipes::Queue;
+use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinHandle;
+use tokio::task::coop::consume_budget;
 use tokio::time::sleep;
 
 use super::queue::{JOBS, push_all};
@@ -177,4 +180,44 @@ fn no_lane_with_a_running_job_moves_to_a_worker_of_an_older_release() {
         assert!(probe.running.lock().expect("no holder panics").len() < 200);
         Ok(())
     });
+}
+
+/// The reads of an embedded node need not wait, unlike those of a simulated cluster.
+#[tokio::test]
+async fn jobs_run_while_a_backlog_is_read() -> Outcome {
+    let folder = tempfile::tempdir()?;
+    let node = Node::open(folder.path()).await?;
+    let client = node.client();
+    for _ in 0..10 {
+        push_all(&client, (0..500).map(|_| ("backlog", ""))).await?;
+    }
+    push_all(&client, (0..QUICK_JOBS).map(|key| (format!("quick-{key}"), ""))).await?;
+
+    // The quick jobs in the backlog's lane are found last. The first job never waits, but needs the task's cooperative budget.
+    let (started, mut starts) = unbounded_channel();
+    let has_resumed = AtomicBool::new(false);
+    let mail = Queue::new(&client, "mail");
+    let work = mail.work(2 * QUICK_JOBS, async |job| {
+        if job.order_key == "backlog" {
+            for _ in 0..2000 {
+                consume_budget().await;
+            }
+            has_resumed.store(true, Relaxed);
+        } else {
+            started.send(has_resumed.load(Relaxed))?;
+        }
+        pending().await
+    });
+    let last_start = async {
+        for _ in 1..QUICK_JOBS {
+            starts.recv().await;
+        }
+        starts.recv().await
+    };
+    tokio::select! {
+        ended = work => panic!("{ended:?}"),
+        had_resumed = last_start => assert_eq!(had_resumed, Some(true)),
+    }
+    node.stop().await;
+    Ok(())
 }

@@ -102,10 +102,6 @@ impl Worker {
                 },
                 Some(error) = promoter.next() => return Err(error),
                 Some(written) = claims.next() => written?,
-                Some(read) = reads.next() => {
-                    let (claimed, Read { jobs, unread, has_more }) = read?;
-                    scheduler.change(claimed, |lane| lane.end_read(jobs, unread, has_more));
-                }
                 Some((claimed, order_key)) = pauses.next() => scheduler.change(claimed, |lane| lane.wake(&order_key)),
                 Some(ran) = runs.next() => {
                     let Ran { claimed, next: Next { number, order_key, .. }, prefetched, failures } = ran?;
@@ -118,6 +114,11 @@ impl Worker {
                     }
                 }
                 update = next_update(&mut pushes) => update?.events.iter().for_each(|event| scheduler.pushed(&event.key)),
+                // This comes last, because an embedded node has the next page of a long backlog ready at once.
+                Some(read) = reads.next() => {
+                    let (claimed, Read { jobs, unread, has_more }) = read?;
+                    scheduler.change(claimed, |lane| lane.end_read(jobs, unread, has_more));
+                }
             }
         }
     }
