@@ -1,4 +1,4 @@
-# Build from the root of the repository: docker build --file deploy/Dockerfile --tag kontiki:0.1.11 .
+# Build from the root of the repository: docker build --file deploy/Dockerfile --tag kontiki:0.1.12 .
 
 # Both stages use the same Debian release, because the program links to its C and C++ libraries.
 FROM rust:1.95-slim-bookworm AS build

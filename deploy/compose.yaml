@@ -4,7 +4,7 @@
 name: kontiki
 
 x-node: &node
-  image: kontiki:0.1.11
+  image: kontiki:0.1.12
   # The service n1 builds the image.
   pull_policy: never
   command:
