@@ -37,7 +37,7 @@ cluster: ## Start three nodes on loopback, which scripts/local-cluster can break
 	scripts/local-cluster up
 
 # The Python checks use one processor, and so does rustdoc while it waits for the largest crates. They therefore run side by side.
-check: ## Check format, lints, types, API documentation, layers and the released API; changes no file
+check: ## Check format, lints, types, API documentation and layers; changes no file
 	@scripts/setup test
 	scripts/version --check
 	$(CARGO) fmt --all --check

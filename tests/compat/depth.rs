@@ -9,13 +9,32 @@
 
 use std::time::Duration;
 
-use kontiki::recipes::{Election, Held, Instance, Lock, Queue, Registry, Table, Term, UniqueIndex, Watched};
+use kontiki::recipes::{Election, Held, Instance, Lock, Queue, Registration, Registry, Term, Watched};
+use kontiki::recipes::{Query, Table, TableMirror, TableStream, UniqueIndex};
 use kontiki::{Client, Error, Lease, Node, NodeId, PartitionId, ReadLevel, ScanOptions, Transaction, Watch, WriteBatch};
+use kontiki::{ClientOptions, Mark, NodeBuilder, PageStream, ScanStream, Token, WatchOptions};
 use kontiki_backup::{Backup, Restore};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 fn spawn(_: impl Future + Send) {}
+
+/// Asserts auto traits, which a change to a private field can remove.
+macro_rules! implements {
+    ($first:ident $(+ $bound:tt)*: $($type:ty),*) => {
+        const _: () = {
+            const fn requires<T: $first $(+ $bound)*>() {}
+            $(requires::<$type>();)*
+        };
+    };
+}
+
+implements!(Send + 'static: NodeBuilder);
+implements!(Send + Sync + 'static: Client, ClientOptions, Error, Lease, Mark, Node, Token, Transaction);
+implements!(Send + Sync + 'static: ScanOptions, WatchOptions, WriteBatch);
+implements!(Send + Sync + 'static: Election, Held, Lock, Queue, Registration, Registry, Term, Watched<String>);
+implements!(Send + Sync + 'static: Query<u64, String>, Table<u64, String>, TableMirror<u64, String>);
+implements!(Send + Sync + Unpin + 'static: PageStream, ScanStream, TableStream<String>, Watch);
 
 fn transactions(client: &Client, tx: &mut Transaction) {
     spawn(client.update("key", Ok));

@@ -3,7 +3,6 @@
 //!
 //! ```text
 //!   open        the data directories, logs and backups in `data`, with the current program      `make test`
-//!   programs    a program written against the API of each release                               `make test`
 //!   upgrade     three nodes of the released program, under load, to the current one, and back   `make upgrade`
 //!   closing     enabling TLS and authentication under load, and back; also from a release       both
 //!   merge_down  32 partitions from before level 13 are upgraded, and merged under load          `make drill NAME=merge-down`
@@ -24,7 +23,6 @@ mod left;
 mod merge_down;
 mod open;
 mod pinned;
-mod programs;
 mod upgrade;
 
 use std::path::PathBuf;

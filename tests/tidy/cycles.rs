@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::Tree;
+use crate::modules::Tree;
 use crate::sources::Source;
 
-/// The cycles that the released API requires.
+/// The cycles that are accepted, each with its reason.
 pub const ALLOWED: &[&str] = &[
     // A batch holds leases, and a lease is granted and revoked by a batch.
     "kontiki_client::client::{batch, lease}",

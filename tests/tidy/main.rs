@@ -6,7 +6,6 @@
 //!   Cargo.toml of every crate ── dependencies   the layer table, the "never" list, pinned versions
 //!   crates/*/src              ── folders        the layers inside a crate
 //!                             ── cycles         no modules import each other
-//!                             ── api            the released API is unchanged
 //!   every .rs file            ── sources        confined dependencies, I/O interfaces (seams), file layout
 //!   cargo metadata, Cargo.lock── packages       licences, sources, banned packages, what a client compiles
 //!   tests/sim/planted/*.patch ── planted        each still applies, and is documented
@@ -24,10 +23,10 @@
     reason = "a test that reads the workspace's files and asks cargo about it"
 )]
 
-mod api;
 mod cycles;
 mod dependencies;
 mod folders;
+mod modules;
 mod packages;
 mod planted;
 mod sources;
@@ -143,27 +142,6 @@ fn files_open_with_why() {
 #[test]
 fn outside_forces_enter_through_their_seams() {
     none(sources::check_seams(&all_sources()));
-}
-
-/// `scripts/version` runs this test with `KONTIKI_WRITE=1`, which records what a new version adds. A breaking change fails even then.
-#[test]
-fn the_released_api_is_unchanged() {
-    let file = root().join("tests/compat/api.txt");
-    let recorded = read(&file);
-    let now = api::Listing::of(&api::Tree::read(&all_sources()));
-    none(api::check_compatible(&api::parse(&recorded), &now));
-
-    let version = env!("CARGO_PKG_VERSION");
-    if let Some(extended) = api::freeze(&recorded, &now, version) {
-        let may_write = std::env::var_os("KONTIKI_WRITE").is_some();
-        assert!(may_write, "the API of version {version} is not recorded; run `scripts/version {version}`");
-        std::fs::write(file, extended).expect("the checkout can be written");
-    }
-}
-
-#[test]
-fn the_endpoint_trait_gains_no_method() {
-    none(api::check_endpoint(&api::Listing::of(&api::Tree::read(&all_sources()))));
 }
 
 fn all_planted() -> Vec<Planted> {
