@@ -87,7 +87,7 @@ impl Level {
     /// Higher limits on the operations and conditions of one write, and `Command::Raised`.
     pub const WRITE_LIMITS: Self = Self(17);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self::WRITE_LIMITS;
+    pub const NEWEST: Self = Self(18);
 }
 
 /// A node that announces no level supports only the first level.
