@@ -2,7 +2,7 @@
 //! `KONTIKI_KEEP` gives the folder's name, after the program's cluster level.
 //!
 //! ```text
-//!   one.tar.gz     the directory of a single node with four partitions: half of it is flushed, the rest is only in its log
+//!   one.tar.gz     the directory of a single node with four partitions, killed after its last write
 //!   three.tar.gz   the directories of three members, killed at once
 //!   backup.tar.gz  a full backup of the single node, and an incremental one on top of it
 //!   left.json      a description of their contents
@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use kontiki::access::Right;
 use kontiki::{Client, Level, Node, NodeOptions};
@@ -18,11 +17,7 @@ use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::{program, progress};
 
 use super::left::{self, CUTS, Left};
-use super::{pinned, released};
-
-fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
-}
+use super::{pinned, released, sample};
 
 async fn restart(cluster: &mut Cluster) {
     for id in 1..=cluster.nodes().len() as u64 {
@@ -134,7 +129,7 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
         has_successor,
         counted,
         is_checked,
-        ..left::end(&client, cluster.addrs(), now_ms()).await
+        ..left::end(&client, cluster.addrs(), sample::now_ms()).await
     };
 
     left.requests.extend(adopted);
@@ -182,16 +177,14 @@ async fn finish(client: &Client, level: Level, left: &mut Left) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes test data with an older program: docs/internals/formats/README.md"]
 async fn keep() {
-    let to = left::folder().join(std::env::var_os("KONTIKI_KEEP").expect("KONTIKI_KEEP names the folder, such as level-18"));
-    std::fs::create_dir_all(&to).expect("made");
+    let to = sample::new_folder();
     let backups = tempfile::tempdir().expect("a folder");
     let cuts = || Cuts::At(CUTS.map(str::to_owned).to_vec());
     let lone = Cluster::of(|folder| vec![Server::alone_with(folder, &cuts())]);
     let (one, in_one) = fill(lone, Some(backups.path())).await;
-    left::pack(&to.join("one.tar.gz"), one.folder(), &["node-1"]);
-    left::pack(&to.join("backup.tar.gz"), backups.path(), &["full", "incremental"]);
+    sample::pack(&to.join("one.tar.gz"), one.folder(), &["node-1"]);
+    sample::pack(&to.join("backup.tar.gz"), backups.path(), &["full", "incremental"]);
     let (three, in_three) = fill(Cluster::prepare(3, cuts()), None).await;
-    left::pack(&to.join("three.tar.gz"), three.folder(), &["node-1", "node-2", "node-3"]);
-    let left = BTreeMap::from([("one", in_one), ("three", in_three)]);
-    std::fs::write(to.join("left.json"), serde_json::to_vec(&left).expect("plain data")).expect("written");
+    sample::pack(&to.join("three.tar.gz"), three.folder(), &["node-1", "node-2", "node-3"]);
+    sample::describe(&to, &BTreeMap::from([("one", in_one), ("three", in_three)]));
 }

@@ -1,10 +1,8 @@
-//! The test data that one Kontiki version writes and a later version checks. It is written in two halves: the first is flushed,
-//! and the second is only in the Raft log. A function that writes data must never change once a release's data has been made with
+//! The test data that one Kontiki version writes and a later version checks. It is written in two halves, with a restart
+//! between them. A function that writes data must never change once a release's data has been made with
 //! it, so each addition gets its own function.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
@@ -25,8 +23,7 @@ pub(crate) const CUTS: [&str; 3] = ["b", "c", "d"];
 /// A key in each partition.
 const PLACES: [&str; 4] = ["a", "b", "c", "d"];
 
-/// The names of the two halves of the test data, as passed to [`ends`]. The first is flushed, and the second is only in the Raft
-/// log.
+/// The names of the two halves of the test data, as passed to [`ends`].
 pub(crate) const HALVES: [&str; 2] = ["flushed", "logged"];
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -458,32 +455,4 @@ impl Left {
             .map(|(key, value, _)| (key.clone(), value.clone()))
             .collect()
     }
-}
-
-/// Returns the directory that holds the data of all releases.
-pub(crate) fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("compat/data")
-}
-
-/// Packs the entries `names` of a directory into an archive.
-pub(crate) fn pack(archive: &Path, folder: &Path, names: &[&str]) {
-    // Omit RocksDB's info log, which later versions never read. Pass `--sparse`, because Raft log segments are sparse files.
-    let mut tar = Command::new("tar");
-    tar.args([
-        "--exclude=LOG",
-        "--exclude=LOG.old*",
-        "--exclude=LOCK",
-        "--sparse",
-        "--sort=name",
-        "--owner=0",
-        "--group=0",
-        "-czf",
-    ]);
-    assert!(tar.arg(archive).arg("-C").arg(folder).args(names).status().expect("tar runs").success());
-}
-
-/// Unpacks an archive into a directory.
-pub(crate) fn unpack(archive: &Path, folder: &Path) {
-    let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(folder).status();
-    assert!(unpacked.expect("tar runs").success(), "{} cannot be unpacked", archive.display());
 }

@@ -3,6 +3,8 @@
 //!
 //! ```text
 //!   open        the data directories, logs and backups in `data`, with the current program      `make test`
+//!   logged      the logs in `data` have every command among their unapplied entries             `make test-all`
+//!   recipes     the tables and queues in `data`                                                 `make test-all`
 //!   upgrade     three nodes of the released program, under load, to the current one, and back   `make upgrade`
 //!   closing     enabling TLS and authentication under load, and back; also from a release       both
 //!   merge_down  32 partitions from before level 13 are upgraded, and merged under load          `make drill NAME=merge-down`
@@ -20,9 +22,12 @@
 mod closing;
 mod keep;
 mod left;
+mod logged;
 mod merge_down;
 mod open;
 mod pinned;
+mod recipes;
+mod sample;
 mod upgrade;
 
 use std::path::PathBuf;

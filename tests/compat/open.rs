@@ -1,6 +1,6 @@
 //! The current program opens the data of every released version.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,41 +16,13 @@ use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::DEADLINE;
 use kontiki_tests::program;
 use kontiki_types::{Level, NodeId};
-use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::left::{self, Left};
+use super::sample::{self, Release};
 
 /// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(20);
-
-/// The data that one release has written.
-struct Release {
-    left: BTreeMap<String, Left>,
-    /// The directory into which the data is unpacked.
-    scratch: TempDir,
-}
-
-impl Release {
-    /// Returns all releases, with the named archive of each unpacked.
-    fn all(archive: &str) -> Vec<Self> {
-        let folders = std::fs::read_dir(left::folder()).expect("there are some").map(|entry| entry.expect("readable").path());
-        let mut folders: Vec<PathBuf> = folders.filter(|path| path.is_dir()).collect();
-        folders.sort();
-        assert!(folders.iter().any(|path| path.ends_with("level-01")), "the first release is missing: {folders:?}");
-        let unpacked = folders.into_iter().map(|folder| {
-            let left = std::fs::read(folder.join("left.json")).expect("readable");
-            let scratch = tempfile::tempdir().expect("a folder");
-            left::unpack(&folder.join(archive), scratch.path());
-            Self { left: serde_json::from_slice(&left).expect("as it was written"), scratch }
-        });
-        unpacked.collect()
-    }
-
-    fn data(&self, node: u64) -> PathBuf {
-        self.scratch.path().join(format!("node-{node}"))
-    }
-}
 
 /// Maps the members' original addresses to ports that are free now.
 #[derive(Clone, Default)]
@@ -186,7 +158,7 @@ async fn a_backup_is_restored() {
 
     // Only a cluster that has its own name and uses no later feature writes format 2.
     let scratch = tempfile::tempdir().expect("a folder");
-    left::unpack(&left::folder().join("named-backup.tar.gz"), scratch.path());
+    sample::unpack(&sample::folder().join("named-backup.tar.gz"), scratch.path());
     manifests += &std::fs::read_to_string(scratch.path().join("incremental/MANIFEST")).expect("readable");
     let data = scratch.path().join("restored");
     kontiki_backup::Restore::new(scratch.path()).latest().into_directory(&data).run().await.expect("restored");

@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::Engine;
 use kontiki_storage::log::{Log, LogOptions, LogReader, Record, Recovered, RecoveredGroup};
@@ -163,6 +164,20 @@ impl Offline {
     fn machine(&self, partition: PartitionId) -> Result<Machine, Fault> {
         let machine = Machine::open(self.engine.clone(), partition)?;
         machine.ok_or_else(|| Fault::Invariant(format!("{partition} was listed and is not held")))
+    }
+
+    /// Returns the encoded commands that a start would apply to a partition.
+    pub fn unapplied(&self, partition: PartitionId) -> Result<Vec<Bytes>, Fault> {
+        let mut commands = Vec::new();
+        self.entries(partition, not_applied(&self.machine(partition)?)..=u64::MAX, |entries| {
+            for entry in entries {
+                if let EntryPayload::Normal(payload) = &entry.payload {
+                    commands.push(payload.0.clone());
+                }
+            }
+            Ok(())
+        })?;
+        Ok(commands)
     }
 
     /// Applies the entries after the applied position. The returned reader sees all data that this disk has for the

@@ -128,6 +128,11 @@ impl Survivor {
         Ok(self.offline.found(partition)?)
     }
 
+    /// Returns the encoded commands that a start would apply to a partition. Blocking.
+    pub fn unapplied(&self, partition: PartitionId) -> Result<Vec<Bytes>, Error> {
+        Ok(self.offline.unapplied(partition)?)
+    }
+
     /// Replays the log entries of a partition that this directory knows to be committed. Blocking.
     pub fn replay_committed(&self, partition: PartitionId) -> Result<Replayed, Error> {
         Ok(Replayed { reader: self.offline.replay_committed(partition)? })
