@@ -20,15 +20,26 @@ def examples(page):
     return found
 
 
+def released_examples():
+    copy = (ROOT / "tests/compat/released-examples.txt").read_text()
+    found = re.findall(r"^## docs/develop/python.md.*?^```python\n(.*?)^```", copy, re.DOTALL | re.MULTILINE)
+    assert found, "the released manual has no examples"
+    return found
+
+
+# An example that is the same in both manuals runs once.
+EXAMPLES = list(dict.fromkeys(examples("develop/python.md") + released_examples()))
+
+
 def run(folder, *args):
     done = subprocess.run([sys.executable, *args], cwd=folder, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
-@pytest.mark.parametrize("number", range(len(examples("develop/python.md"))))
+@pytest.mark.parametrize("number", range(len(EXAMPLES)))
 def test_python_page(number, kontiki_node, tmp_path):
-    code = examples("develop/python.md")[number]
+    code = EXAMPLES[number]
     (tmp_path / "example.py").write_text(code.replace('"127.0.0.1:7601"', f'"{kontiki_node.address}", timeout=120'))
     if "def test_" in code:
         is_installed = entry_points(group="pytest11", name="kontiki_kv.pytest_plugin")

@@ -42,3 +42,6 @@ struct Tables;
 
 #[doc = include_str!("../../../docs/start/tutorial.md")]
 struct Tutorial;
+
+#[doc = include_str!("../../compat/released-examples.txt")]
+struct Released;
