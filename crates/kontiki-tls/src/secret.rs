@@ -1,5 +1,6 @@
 //! The cluster secret, 32 random bytes from which the key of the cluster's certificate authority is derived. Passphrases and
 //! other arbitrary text are rejected, because an attacker could test guesses offline against the authority's public key.
+//! Exactly 64 hexadecimal digits are accepted, because tools such as `openssl rand -hex 32` print random bytes in that form.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,8 +14,8 @@ use crate::line::{self, SECRET};
 /// The maximum number of secrets in use at once. Each adds a certificate to every handshake.
 const SECRETS_MAX: usize = 4;
 
-/// The secret of one cluster, as `kontiki secret` prints it. During a rotation, it has the form `NEW,OLD`. Its holder has
-/// all rights. Its debug output is `...`.
+/// The secret of one cluster, as `kontiki secret` or `openssl rand -hex 32` prints it. During a rotation, it has the form
+/// `NEW,OLD`. Its holder has all rights. Its debug output is `...`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -36,7 +37,7 @@ impl Secret {
 
     /// Parses the 32-byte key seed of each secret in the text, newest first. There is at least one.
     fn read(&self) -> Result<Vec<[u8; 32]>, Error> {
-        let seeds = line::split(&self.0).map(|line| SECRET.read(line)?.try_into().map_err(|_| SECRET.damaged()));
+        let seeds = line::split(&self.0).map(seed);
         let mut seeds = seeds.collect::<Result<Vec<_>, _>>()?;
         seeds.dedup();
         match seeds.len() {
@@ -70,6 +71,17 @@ impl Secret {
         let keys = self.keys()?;
         issue::issue(holder, &keys[0], &keys[1..], now_ms, until_ms)
     }
+}
+
+/// Parses one secret.
+fn seed(line: &str) -> Result<[u8; 32], Error> {
+    let Some(digits) = line.chars().map(|digit| digit.to_digit(16)).collect::<Option<Vec<_>>>() else {
+        return SECRET.read(line)?.try_into().map_err(|_| SECRET.damaged());
+    };
+    if digits.len() != 64 {
+        return Err(SECRET.refuse(&format!("has {} hexadecimal digits instead of 64", digits.len())));
+    }
+    Ok(std::array::from_fn(|at| (digits[2 * at] * 16 + digits[2 * at + 1]) as u8))
 }
 
 impl fmt::Debug for Secret {

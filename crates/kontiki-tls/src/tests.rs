@@ -120,6 +120,21 @@ fn the_keys_of_released_secrets_and_tokens_stay_the_same() {
 }
 
 #[test]
+fn a_secret_may_be_exactly_64_hexadecimal_digits() {
+    let bytes: [u8; 32] = std::array::from_fn(|at| at as u8 * 7);
+    let digits = bytes.map(|byte| format!("{byte:02x}")).concat();
+    for text in [format!("{digits}\n"), digits.to_uppercase()] {
+        assert_eq!(text.parse::<Secret>().unwrap().authorities().unwrap(), Secret::from_bytes(bytes).authorities().unwrap());
+    }
+    assert_eq!(format!("{digits},{}", secret(1).expose()).parse::<Secret>().unwrap().authorities().unwrap().len(), 2);
+
+    for text in [digits[1..].to_owned(), format!("{digits}0"), format!("+{}", &digits[1..]), format!("g{}", &digits[1..])] {
+        let refusal = text.parse::<Secret>().unwrap_err().to_string();
+        assert!(refusal.contains("`kontiki secret`") && !refusal.contains(&digits[1..]), "{refusal}");
+    }
+}
+
+#[test]
 fn a_secret_is_changed_by_way_of_both() {
     let both = Secret::from(format!("{},{}", secret(2).expose(), secret(1).expose()));
     let [old, both, new] = [secret(1), both, secret(2)].map(|secret| node(of_secret(secret), 0));

@@ -233,6 +233,8 @@ async fn wrong_credentials_are_named_and_never_repeated() {
         ("KONTIKI_SECRET=hunter2 SERVER", "the variable KONTIKI_SECRET: the secret does not start with"),
         (": > empty; SERVER --secret-file empty", "the secret is empty"),
         ("SERVER --secret-file $(cat secret)", "is given the content of a file"),
+        ("SERVER --secret-file $(openssl rand -hex 32)", "is given the content of a file"),
+        ("KONTIKI_SECRET=$(openssl rand -hex 16) SERVER", "the secret has 32 hexadecimal digits instead of 64"),
         ("echo \"secret = '$(cat secret)'\" > c.toml; SERVER --config c.toml", "hold a secret"),
         ("SERVER --tls-cert n.crt --tls-ca ca.crt", "without its private key"),
         ("SERVER --tls-cert n.crt --tls-key n.key", "--tls-ca"),

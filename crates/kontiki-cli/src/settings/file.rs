@@ -39,7 +39,9 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
 /// Whether a text holds a secret, a token or a private key.
 pub(super) fn is_confidential(text: &str) -> bool {
     let is_body = |rest: &str| rest.chars().take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)).count() >= 40;
+    let is_hex_secret = |word: &str| word.len() == 64 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
     text.contains("PRIVATE KEY")
+        || text.split(|c: char| c.is_whitespace() || ",=\"'`".contains(c)).any(is_hex_secret)
         || ["kontiki_secret_", "kontiki_token_"].iter().any(|prefix| text.split(prefix).skip(1).any(is_body))
 }
 
