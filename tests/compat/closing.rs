@@ -1,6 +1,6 @@
-//! An unauthenticated cluster moves to TLS node by node, enables authentication, and then reverses both steps. Clients work
-//! throughout: without credentials while authentication is off, and with an access token while all nodes use TLS. No call fails,
-//! and no write is lost.
+//! An open cluster that other machines could reach is upgraded, closed and opened again, by the steps of the changelog and the
+//! manual. Clients work throughout: without credentials while it is open, and with an access token while all nodes use TLS. No
+//! call fails, and no write is lost.
 
 use std::path::Path;
 
@@ -10,15 +10,65 @@ use kontiki_tests::load::{self, Load};
 use kontiki_tests::processes::{Cluster, DEADLINE};
 use kontiki_tests::program;
 use kontiki_tests::progress::level_risen;
+use kontiki_tests::skip::skip;
+use tokio::process::Command;
 
 use super::released;
 use super::upgrade::{OldClients, change, led_by, nothing_failed};
+
+/// Set for the process that runs a test inside its network namespace.
+const INSIDE: &str = "HAS_PRIVATE_NETWORK";
+
+/// Runs this test again in a network namespace of its own, so that its open ports are not exposed for real. Returns whether the
+/// caller is that second run.
+async fn has_private_network(test: &str) -> bool {
+    if std::env::var_os(INSIDE).is_some() {
+        return true;
+    }
+
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args((!nix::unistd::geteuid().is_root()).then_some("--map-root-user"));
+        command.args(["--net", "sh", "-ec", r#"ip link set lo up; exec "$@""#, "sh"]).kill_on_drop(true);
+        command
+    };
+    if !unshare().arg("true").status().await.is_ok_and(|status| status.success()) {
+        skip("this process may not create a network namespace");
+        return false;
+    }
+
+    let mut again = unshare();
+    again.arg(std::env::current_exe().expect("a path")).args([
+        "--include-ignored",
+        "--exact",
+        &format!("compat::closing::{test}"),
+    ]);
+    let ended = again.env(INSIDE, "1").output().await.expect("it starts");
+    let said = String::from_utf8_lossy(&ended.stdout);
+    assert!(ended.status.success() && said.contains(" 1 passed;"), "{said}{}", String::from_utf8_lossy(&ended.stderr));
+    false
+}
+
+/// Restarts these nodes one at a time, with the current program and a changed variable.
+async fn roll(cluster: &mut Cluster, load: &Load, ids: &[u64], (name, value): (&str, &str)) {
+    for &id in ids {
+        cluster.node(id).set_env(name, value);
+        change(cluster, &load.client, id, &program::kontiki()).await;
+        load.writes(100).await;
+    }
+}
 
 async fn there_and_back(old: &Path) {
     let new = program::kontiki();
     let secret = Secret::generate().expect("random");
     let mut cluster = Cluster::prepare(3, load::cuts());
-    (1..=3).for_each(|id| cluster.node(id).run_by(old));
+    for id in 1..=3 {
+        let node = cluster.node(id);
+        let exposed = node.addr().replace("127.0.0.1", "0.0.0.0");
+        node.set("--listen", &exposed);
+        node.set_env("KONTIKI_INSECURE", "1");
+        node.run_by(old);
+    }
     cluster.start_all();
     cluster.all_ready().await;
     let endpoints = cluster.addrs().join(",");
@@ -31,14 +81,15 @@ async fn there_and_back(old: &Path) {
     let plain = Load::start_beside(&cluster).await;
     let others = OldClients::start(&cluster, old);
     let old_level = level_risen(&plain.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
-    for (id, secret) in [(1, secret.expose()), (2, secret.expose()), (3, "")] {
-        cluster.node(id).set_env("KONTIKI_SECRET", secret);
-        change(&mut cluster, &plain.client, id, &new).await;
+    roll(&mut cluster, &plain, &[1, 2, 3], ("KONTIKI_INSECURE", "1")).await;
+    assert_eq!(run(&new, "", "doctor").await.out.matches("node-open").count(), 3);
+
+    roll(&mut cluster, &plain, &[1, 2], ("KONTIKI_SECRET", secret.expose())).await;
+    for id in 1..=3 {
         led_by(&plain, id).await;
     }
     run(&new, "", "access close --force").await.expect_failure(2, &["n3 speaks no TLS"]);
-    cluster.node(3).set_env("KONTIKI_SECRET", secret.expose());
-    change(&mut cluster, &plain.client, 3, &new).await;
+    roll(&mut cluster, &plain, &[3], ("KONTIKI_SECRET", secret.expose())).await;
     run(&new, secret.expose(), "access close --rehearse").await.expect_ok();
     plain.writes(100).await;
     assert!(run(&new, secret.expose(), "access refusals").await.expect_ok().contains("anonymous"));
@@ -62,29 +113,33 @@ async fn there_and_back(old: &Path) {
     run(old, "", "put k v")
         .await
         .expect_failure(if old_level >= Level::ACCESS { 6 } else { 2 }, &["takes no caller without a key"]);
-    load.writes(300).await;
+    roll(&mut cluster, &load, &[1, 2, 3], ("KONTIKI_INSECURE", "")).await;
+    assert!(!run(&new, secret.expose(), "doctor").await.out.contains("node-open"));
+
+    run(&new, secret.expose(), "access open").await.expect_failure(2, &["KONTIKI_INSECURE=1"]);
+    roll(&mut cluster, &load, &[1, 2, 3], ("KONTIKI_INSECURE", "1")).await;
     run(&new, secret.expose(), "access open").await.expect_ok();
     nothing_failed(&load.end_beside(&before).await);
 
     keyless.delete_range("", "").await.expect("it is open again");
     let plain = Load::start(&cluster).await;
     let others = OldClients::start(&cluster, old);
-    for id in 1..=3 {
-        cluster.node(id).set_env("KONTIKI_SECRET", "");
-        change(&mut cluster, &plain.client, id, &new).await;
-        plain.writes(100).await;
-    }
+    roll(&mut cluster, &plain, &[1, 2, 3], ("KONTIKI_SECRET", "")).await;
     nothing_failed(&plain.end_beside(&others.end().await).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
 async fn an_open_cluster_is_closed_and_opened_under_load() {
-    there_and_back(&program::kontiki()).await;
+    if has_private_network("an_open_cluster_is_closed_and_opened_under_load").await {
+        there_and_back(&program::kontiki()).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs the released program: make upgrade"]
 async fn a_released_cluster_is_upgraded_closed_and_opened_under_load() {
-    there_and_back(&released()).await;
+    if has_private_network("a_released_cluster_is_upgraded_closed_and_opened_under_load").await {
+        there_and_back(&released()).await;
+    }
 }

@@ -247,7 +247,7 @@ def start_node(node: int) -> None:
     options = (
         f"--data n{node} --listen {address(node)} --memory 256MiB --tls-ca ca.crt --tls-cert n{node}.crt --tls-key n{node}.key"
     )
-    options += f" --etcd {url(node)},{url(node, 'http')} --etcd-token-ttl {TOKEN_SECONDS}s"
+    options += f" --etcd {url(node)},{url(node, 'http')} --etcd-token-ttl {TOKEN_SECONDS}s --insecure"
     if node in NODES:
         options += f" --node-id {node} --members " + ",".join(f"{member}={address(member)}" for member in NODES)
     spawn(f"n{node}", [KONTIKI, "server", *options.split()])
@@ -348,7 +348,6 @@ def drill() -> None:
     for node in NODES:
         start_node(node)
     wait_ready(*NODES)
-    run(f"{KONTIKI} {ADMIN} access open")
     stranger = Stranger()
     start_clients(ETCD)
     move()

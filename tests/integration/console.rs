@@ -24,7 +24,7 @@ use tower::ServiceExt as _;
 
 async fn node(configure: fn(NodeBuilder) -> NodeBuilder) -> (Node, TempDir) {
     let folder = tempfile::tempdir().expect("a folder");
-    let node = configure(Node::builder(folder.path())).start().await.expect("it starts");
+    let node = configure(Node::builder(folder.path()).listen("127.0.0.1:0")).start().await.expect("it starts");
     node.ready(DEADLINE).await.expect("it becomes ready");
     (node, folder)
 }

@@ -132,7 +132,7 @@ impl Closed {
 
     async fn start(self) -> Outcome<Store> {
         let Self { kind, rows, directory } = self;
-        let builder = Node::builder(directory.path()).no_network();
+        let builder = Node::builder(directory.path());
         let node = match kind {
             Kind::Node => builder.start().await?,
             Kind::SharedRuntime => builder.share_runtime().start().await?,

@@ -159,7 +159,6 @@ impl<'a> Rebuild<'a> {
             security: SecurityOptions { secret, ..SecurityOptions::default() },
             partitions: plan.partitions,
             boundaries: plan.boundaries.clone(),
-            network: false,
             replicas: plan.replicas,
             level_max: plan.level_max.unwrap_or(Level::NEWEST),
             ..NodeOptions::default()

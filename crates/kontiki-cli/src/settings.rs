@@ -117,6 +117,8 @@ pub struct ServerSettings {
     pub cluster_name: String,
     /// The sources of the node's secret or certificates.
     pub credentials: CredentialSources,
+    /// Whether the node may serve callers without credentials on any address.
+    pub insecure: bool,
     /// Whether metrics are served without authentication.
     pub http_open: bool,
     /// The maximum age of the node's copy of the access rules.
@@ -275,6 +277,7 @@ impl ServerSettings {
             level_max: read(from.one("level_max", args.level_max, file.level_max), level)?,
             partitioning,
             credentials,
+            insecure: read(from.one("insecure", args.insecure, file.insecure), amounts::switch)?.unwrap_or(false),
             http_open: read(from.one("http_open", args.http_open, file.http_open), amounts::switch)?.unwrap_or(false),
             rules_max_age,
             leave_timeout: read(from.one("leave_timeout", args.leave_timeout, file.leave_timeout), amounts::duration)?,

@@ -53,7 +53,7 @@ pub async fn node() -> Node {
 
     // Large or preallocated log segments would only cost time and memory.
     let log = LogOptions { segment_bytes: 64 * 1024, spare_segments: 0, ..LogOptions::default() };
-    let options = NodeOptions { data_dir: PATH.into(), network: false, log, ..NodeOptions::default() };
+    let options = NodeOptions { data_dir: PATH.into(), log, ..NodeOptions::default() };
     let node = Node::start_in(env, options).await.expect("invariant: a node in memory has nothing that can fail");
     let is_ready = || {
         let status = node.status();

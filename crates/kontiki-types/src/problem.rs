@@ -139,6 +139,7 @@ pub mod code {
     pub const LOOP_STOPPED: &str = "loop-stopped";
     pub const NODE_NOT_READY: &str = "node-not-ready";
     pub const NODE_DISTRUSTED: &str = "node-distrusted";
+    pub const NODE_OPEN: &str = "node-open";
     pub const NODE_LEAVING: &str = "node-leaving";
     pub const MOVE_WAITS: &str = "move-waits";
     pub const NODE_IDS_LOW: &str = "node-ids-low";
@@ -180,6 +181,7 @@ pub mod code {
         (LOOP_STOPPED, "a-node-reports-a-fault"),
         (NODE_NOT_READY, "a-node-is-not-ready"),
         (NODE_DISTRUSTED, "a-node-is-distrusted"),
+        (NODE_OPEN, "a-node-is-open"),
         (NODE_LEAVING, "a-change-is-under-way"),
         (MOVE_WAITS, "a-change-is-under-way"),
         (NODE_IDS_LOW, "node-ids-run-out"),

@@ -161,6 +161,7 @@ impl Node {
             .env("LD_PRELOAD", &self.common.library)
             .env(preload::VARIABLE, self.told.path());
         command.envs(self.common.secret.iter().map(|secret| ("KONTIKI_SECRET", secret.expose())));
+        command.envs(self.common.secret.is_none().then_some(("KONTIKI_INSECURE", "1")));
         // Allow unauthenticated HTTP, because the harness reads the metrics without a certificate.
         command.envs(self.common.secret.is_some().then_some(("KONTIKI_HTTP_OPEN", "true")));
         if self.proxy.is_some() {

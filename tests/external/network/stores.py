@@ -158,6 +158,7 @@ class Kontiki(Store):
             f"--data=n{node}",
             f"--listen={ip(node)}:{self.port}",
             f"--http={ip(node)}:{self.metrics_port}",
+            "--insecure",
             f"--members={members}",
             f"--zone=h{node}@z{node}",
             f"--memory={MEMORY_BUDGET_MIB}MiB",

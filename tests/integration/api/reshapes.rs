@@ -118,7 +118,7 @@ type Check = for<'a> fn(&'a Client, Connect<'a>) -> LocalBoxFuture<'a, ()>;
 
 async fn embedded(check: Check) {
     let folder = tempfile::tempdir().expect("a folder");
-    let node = Node::builder(folder.path()).start().await.expect("the node starts");
+    let node = Node::builder(folder.path()).listen("127.0.0.1:0").start().await.expect("the node starts");
     let connect = || async { Client::connect([node.addr()]).await.expect("it answers") }.boxed_local();
     check(&node.client().with_timeout(DEADLINE), &connect).await;
     node.stop().await;

@@ -190,7 +190,8 @@ pub fn in_simulation(check: Check) {
 /// Runs a test case with the embedded client of a single node, and a second client over gRPC.
 pub async fn pair_embedded(check: PairCheck) {
     let folder = tempfile::tempdir().expect("a folder");
-    let node = Node::builder(folder.path()).boundaries(cuts("alone/")).start().await.expect("the node starts");
+    let node =
+        Node::builder(folder.path()).listen("127.0.0.1:0").boundaries(cuts("alone/")).start().await.expect("the node starts");
     let other = Client::connect([node.addr()]).await.expect("it answers");
     check(&case(node.client().with_timeout(DEADLINE), "alone/").await, &other).await;
     node.stop().await;

@@ -128,7 +128,7 @@ fn a_namespace_that_gets_its_own_name_back_keeps_its_versions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_grpc_calls_by_name_do_not_continue_in_a_replacement() -> Outcome {
     let folder = tempfile::tempdir()?;
-    let node = Node::builder(folder.path()).start().await?;
+    let node = Node::builder(folder.path()).listen("127.0.0.1:0").start().await?;
     let root = node.client().with_timeout(DEADLINE);
     await_level(&root).await?;
     let channel = connect(node.addr()).await;

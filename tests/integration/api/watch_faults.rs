@@ -167,7 +167,7 @@ fn a_client_hears_of_new_bounds_without_a_call() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_that_falls_behind_the_tail_misses_nothing_and_holds_up_no_other() -> Outcome {
     let folder = tempfile::tempdir()?;
-    let node = Node::builder(folder.path()).start().await?;
+    let node = Node::builder(folder.path()).listen("127.0.0.1:0").start().await?;
     // Both watches share one stream.
     let client = Client::connect([node.addr()]).await?.with_timeout(PATIENCE);
     let mut slow = Reader::begin(&client, WatchOptions::all()).await;

@@ -67,7 +67,7 @@ async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
     program::run(["recover", "--force", "--from", &text(cluster.node(1).data()), "--to", &at("recovered")]).await.expect_ok();
     assert_eq!(held(Path::new(&at("recovered"))).await, now);
 
-    let node = Node::builder(at("imported")).start().await.expect("it starts");
+    let node = Node::builder(at("imported")).listen("127.0.0.1:0").start().await.expect("it starts");
     let addrs = [node.addr().to_owned()];
     program::run_at(&addrs, &["import", &at("rows.jsonl")]).await.expect_ok();
     assert_eq!(rows(&node.client()).await, now);

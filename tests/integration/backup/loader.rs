@@ -23,7 +23,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Starts a single node. In a new directory, its namespace `default` is split at `5`.
 async fn start(data: &Path, level_max: Level) -> (Node, Client) {
-    let mut builder = Node::builder(data).boundaries(["5"]);
+    let mut builder = Node::builder(data).listen("127.0.0.1:0").boundaries(["5"]);
     builder.options().level_max = level_max;
     let node = builder.start().await.expect("it starts");
     node.ready(DEADLINE).await.expect("it is ready");
@@ -186,7 +186,7 @@ async fn nodes_that_join_later_and_a_recovery_get_the_loaded_rows() {
     assert!(first.groups().expect("it runs").all().iter().all(|group| group.membership().trimmed), "a log is complete");
     let mut nodes = vec![first];
     for id in [2, 3] {
-        let joining = Node::builder(data(id)).join([nodes[0].addr()]);
+        let joining = Node::builder(data(id)).listen("127.0.0.1:0").join([nodes[0].addr()]);
         nodes.push(joining.start().await.expect("it joins"));
     }
     let is_redundant = |map: &PartitionMap| {

@@ -62,7 +62,8 @@ async fn a_backup_whose_versions_are_a_year_ahead_is_restored_above_them() {
     let mut env = Env::production();
     let wall_ms = env.wall_ms.clone();
     env.wall_ms = Arc::new(move || wall_ms() + 365 * 24 * 3_600_000);
-    let node = Node::start_in(env, NodeOptions { data_dir: at("old").into(), ..NodeOptions::default() }).await.expect("starts");
+    let options = NodeOptions { data_dir: at("old").into(), listen: "127.0.0.1:0".to_owned(), ..NodeOptions::default() };
+    let node = Node::start_in(env, options).await.expect("starts");
     let ahead = node.client().with_timeout(DEADLINE).put("key", "value").await.expect("put");
     program::run_at(&[node.addr().to_owned()], &["backup", "--to", &at("full")]).await.expect_ok();
     node.stop().await;

@@ -14,7 +14,7 @@ const MANY_ROWS: usize = 3000;
 /// Starts a node with ten rows under `few/`, and `MANY_ROWS` under `many/`.
 async fn start(shares_runtime: bool) -> (Node, TempDir) {
     let folder = tempfile::tempdir().expect("a folder");
-    let builder = Node::builder(folder.path()).no_network();
+    let builder = Node::builder(folder.path());
     let builder = if shares_runtime { builder.share_runtime() } else { builder };
     let node = builder.start().await.expect("it starts");
 

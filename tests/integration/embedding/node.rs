@@ -59,6 +59,10 @@ async fn in_its_own_process() -> Result<(), Box<dyn std::error::Error>> {
     eventually("its threads end", || async { ensure(node_threads() == 0, node_threads()) }).await;
     assert!(node.metrics().contains("kontiki_"), "a late scrape is harmless");
 
+    let node = Node::builder(&dir).memory(256 << 20).start().await?;
+    assert_eq!(listening()?, 0, "a builder opens no port by itself");
+    node.stop().await;
+
     let first = Node::builder(&dir).listen("127.0.0.1:0").start().await?;
     assert_eq!(listening()?, 1);
     let join = |name| Node::builder(scratch.path().join(name)).listen("127.0.0.1:0").join([first.addr()]).start();

@@ -72,7 +72,7 @@ fn a_static_node_serves_the_runtimes_of_two_tests() {
     let folder = tempfile::tempdir().unwrap();
     let test = || Builder::new_current_thread().enable_all().build().unwrap();
     let lease = test().block_on(async {
-        let node = Node::builder(folder.path()).no_network().threads(1).start().await.unwrap();
+        let node = Node::builder(folder.path()).threads(1).start().await.unwrap();
         let client = NODE.get_or_init(|| node).client();
         client.add("tests", 1).await.unwrap();
         client.lease("a", TTL).await.unwrap()

@@ -7,7 +7,6 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper_util::rt::TokioIo;
 use kontiki::Secret;
-use kontiki_tests::program;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
@@ -150,8 +149,7 @@ async fn a_follower_authenticates_alike() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), Secret::generate().unwrap().expose()).unwrap();
     let secret: &'static str = file.path().to_string_lossy().into_owned().leak();
-    let fronts = Fronts::start(3, &[("--secret-file", secret)]).await;
-    program::run_at(&fronts.cluster.addrs(), &["--secret-file", secret, "access", "open"]).await.expect_ok();
+    let fronts = Fronts::start(3, &[("--secret-file", secret), ("--insecure", "true")]).await;
     let status = fronts.at[0].ok("Maintenance.Status", json!({})).await;
     let follower = &fronts.at[usize::from(status["leader"] == status["header"]["member_id"])];
     assert_eq!(replay(follower, include_str!("golden/auth.jsonl"), false, &[]).await, 162);

@@ -9,6 +9,7 @@ async fn hosts(shell: &mut Shell, data: &[&str]) {
     let members: Vec<String> = (1..=data.len()).map(|id| format!("{id}=10.0.0.{id}:7601")).collect();
     let replicas = data.len();
     shell.add_hosts(data.len()).await;
+    shell.export_a_secret().await;
     for (id, data) in (1..).zip(data) {
         let line = format!(
             "kontiki server --data {data} --node-id {id} --listen 10.0.0.{id}:7601 --members {} --replicas {replicas} &",
@@ -65,6 +66,7 @@ pub(super) async fn paste_on(shell: &mut Shell, id: u64, block: Block) {
 pub(super) async fn three_members() -> Option<Shell> {
     let mut shell = Shell::open().await?;
     shell.add_hosts(5).await;
+    shell.export_a_secret().await;
     // The first machine uses the data directory from the page.
     for (id, disk) in [(1, "/var/lib/kontiki"), (2, "/var/lib/kontiki-2"), (3, "/var/lib/kontiki-3")] {
         let node_id = format!("node_id = {id}");

@@ -43,6 +43,7 @@ async fn start_as_in(shell: &mut Shell, block: Block, data: &str) {
 #[tokio::test]
 async fn three_machines_run_the_same_command() {
     let Some(mut shell) = Shell::open().await else { return };
+    shell.export_a_secret().await;
     shell.line(MACHINES).await;
     for host in ["db1", "db2", "db3"] {
         shell.line(&format!("host={host}")).await;

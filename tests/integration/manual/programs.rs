@@ -14,6 +14,7 @@ fn manual() -> PathBuf {
 async fn the_programs_with_an_embedded_node_run() {
     let Some(mut shell) = Shell::open().await else { return };
     shell.add_hosts(3).await;
+    shell.line("export KONTIKI_SECRET=$(openssl rand -hex 32)").await;
     let said = shell.line(&format!("'{}'", manual().display())).await;
     for promised in ["2 users", "None\nSome(\"https://example.com\")", "ms old"] {
         assert!(said.contains(promised), "`{promised}` is missing:\n{said}");

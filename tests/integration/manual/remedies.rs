@@ -36,6 +36,7 @@ async fn one_node_of_three_becomes_a_cluster_with_the_same_numbered_list() {
     shell.line("mv var/lib/kontiki-2 survivor && rm -r var/lib").await;
     let said = shell.line(&recover.replace("NEW_DIR", "var/lib/kontiki-2").replace("DIR", "survivor")).await;
     let start = said.lines().find_map(|line| line.strip_prefix("start it: ")).expect("it says how to start it");
+    let (start, _) = start.split_once("# closed").expect("it asks for the secret");
     shell.line(&format!("{start} --listen 10.0.0.2:7601 &")).await;
     for id in [1, 3] {
         paste_on(&mut shell, id, blocks::LOST_DISKS_START).await;

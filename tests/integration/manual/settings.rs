@@ -7,6 +7,7 @@ use super::shell::Shell;
 async fn a_node_joins_with_a_settings_file_and_the_console_connects_to_it() {
     let Some(mut shell) = Shell::open().await else { return };
     shell.add_hosts(3).await;
+    shell.export_a_secret().await;
     shell.line("kontiki server --data ./first --listen 10.0.0.2:7601 &").await;
     shell.save(blocks::SETTINGS, &[], "server.toml");
     shell.try_line("kontiki server --config server.toml &").await;

@@ -74,6 +74,11 @@ impl Shell {
         }
     }
 
+    /// Makes a secret in the file `secret`, and gives it to all later servers and commands.
+    pub(crate) async fn export_a_secret(&mut self) {
+        self.line("kontiki secret > secret && export KONTIKI_SECRET=$(cat secret)").await;
+    }
+
     /// Lets a client that is started together with its server wait for as long as a busy test machine needs.
     pub(crate) async fn allow_a_slow_start(&mut self) {
         self.line("export KONTIKI_TIMEOUT=50s").await;

@@ -118,8 +118,7 @@ async fn held_call(channel: Channel, path: String, begun: oneshot::Sender<()>, m
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_that_began_before_the_cluster_was_closed_is_served_afterwards() {
-    let cluster = Closed::start(1, |node| node).await;
-    cluster.root.change_access(AccessChange::SetMode { mode: Mode::Open, force: false }).await.unwrap();
+    let cluster = Closed::start(1, kontiki::NodeBuilder::insecure).await;
     let stranger = channel(&cluster.nodes[0], &Credentials::default());
     let release = watch::Sender::new(());
 

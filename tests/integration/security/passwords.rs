@@ -3,7 +3,7 @@
 
 use futures::TryStreamExt as _;
 use kontiki::access::{AccessChange, Mode, Right};
-use kontiki::{Certificates, Client, ErrorKind, Node, Pem};
+use kontiki::{Certificates, Client, ErrorKind, Node, NodeBuilder, Pem};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::program::{self, Said};
@@ -14,9 +14,9 @@ use super::files::{give_files, shell};
 use super::{Closed, channel_to, until};
 use crate::etcd::wire::Etcd;
 
-/// Starts an authenticated cluster with etcd front ends, and returns it with the user `root`'s client for the namespace `etcd`.
-async fn start(count: u64) -> (Closed, Client) {
-    let cluster = Closed::start(count, |node| node.etcd("127.0.0.1:0")).await;
+/// Starts a cluster with a secret and etcd front ends, and returns it with the user `root`'s client for the namespace `etcd`.
+async fn start(count: u64, tune: fn(NodeBuilder) -> NodeBuilder) -> (Closed, Client) {
+    let cluster = Closed::start(count, |node| tune(node.etcd("127.0.0.1:0"))).await;
     let keys = cluster.root.with_timeout(DEADLINE).pin_namespace("etcd").await.unwrap();
     (cluster, keys)
 }
@@ -35,10 +35,6 @@ async fn run_as_root(cluster: &Closed, args: &[&str]) -> Said {
     program::end(command).await
 }
 
-async fn open(cluster: &Closed) {
-    cluster.root.change_access(AccessChange::SetMode { mode: Mode::Open, force: false }).await.unwrap();
-}
-
 /// Returns the gRPC code of a read of one key.
 async fn read(etcd: &Etcd, key: &str) -> i64 {
     etcd.call("KV.Range", json!({ "key": key })).await.map_or_else(|error| error["code"].as_i64().unwrap(), |_| 0)
@@ -46,7 +42,7 @@ async fn read(etcd: &Etcd, key: &str) -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_identifies_a_user_of_the_cluster_and_disabling_opens_nothing() {
-    let (cluster, keys) = start(3).await;
+    let (cluster, keys) = start(3, |node| node).await;
     let root = connect(&cluster, 0, true);
     let stranger = connect(&cluster, 1, false);
     assert_eq!(stranger.call("Auth.RoleAdd", json!({ "name": "mine" })).await.unwrap_err()["code"], 3);
@@ -100,10 +96,9 @@ async fn a_password_identifies_a_user_of_the_cluster_and_disabling_opens_nothing
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_and_replaced_namespaces_keep_the_protection() {
-    let (cluster, keys) = start(1).await;
+    let (cluster, keys) = start(1, NodeBuilder::insecure).await;
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
-    open(&cluster).await;
     let etcd = Etcd::new(cluster.nodes[0].etcd_addr().unwrap());
     etcd.add_root_and_app().await;
     etcd.ok("Auth.AuthEnable", json!({})).await;
@@ -140,9 +135,8 @@ async fn backups_and_replaced_namespaces_keep_the_protection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_stranger_reads_during_the_import_of_a_protected_etcd() {
-    let (cluster, keys) = start(1).await;
+    let (cluster, keys) = start(1, NodeBuilder::insecure).await;
     let folder = tempfile::tempdir().unwrap();
-    open(&cluster).await;
     let source = Node::builder(folder.path().join("source")).etcd("127.0.0.1:0").start().await.unwrap();
     source.ready(DEADLINE).await.unwrap();
     let from = Etcd::new(source.etcd_addr().unwrap());

@@ -133,9 +133,10 @@ async fn audit_rows_come_once_across_a_change_of_leader_and_end_with_the_right()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rehearsal_counts_each_call_once_and_refuses_none() {
-    let cluster = Closed::start(1, |node| node).await;
+    let cluster = Closed::start(1, kontiki::NodeBuilder::insecure).await;
     let set = async |client: &Client, mode| client.change_access(AccessChange::SetMode { mode, force: false }).await;
     let ann = cluster.client(&cluster.user("ann", &[]).await).await;
+    set(&cluster.root, Mode::Closed).await.unwrap();
     assert!(set(&cluster.root, Mode::Rehearsing).await.unwrap_err().message().contains("a rehearsal would open it"));
     set(&cluster.root, Mode::Open).await.unwrap();
     set(&cluster.root, Mode::Rehearsing).await.unwrap();

@@ -28,10 +28,11 @@ async fn an_https_address_for_etcd_never_serves_plaintext() {
     // TLS.
     let secret = shell(&cluster, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt").await.expect_ok();
     cluster.node(1).set_env("KONTIKI_SECRET", secret.trim());
+    cluster.node(1).add("--insecure", "true");
     cluster.node(1).add("--etcd", &format!("https://{etcd}"));
     cluster.start_all();
     cluster.all_ready().await;
-    shell(&cluster, "kontiki --secret-file secret access open; kontiki put k v").await.expect_ok();
+    shell(&cluster, "kontiki put k v").await.expect_ok();
     let put = format!(r#"curl -sf --noproxy '*' --cacert ca.crt https://{etcd}/v3/kv/put -d '{{"key":"YQ=="}}'"#);
     until("it takes a put over TLS", async || shell(&cluster, &put).await.code == Some(0)).await;
     assert_ne!(shell(&cluster, &put.replace("https:", "http:")).await.code, Some(0));
@@ -46,10 +47,12 @@ async fn an_import_says_that_the_protection_of_etcd_is_not_imported() {
     let secret = shell(&to, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt").await.expect_ok();
     from.node(1).add("--etcd", &etcd);
     to.node(1).set_env("KONTIKI_SECRET", secret.trim());
+    to.node(1).add("--insecure", "true");
     for cluster in [&mut from, &mut to] {
         cluster.start_all();
         cluster.all_ready().await;
     }
+    shell(&to, "kontiki --secret-file secret access close").await.expect_ok();
     until("the source serves", async || processes::get(&etcd, "/health").await.is_ok_and(|page| page.0 == 200)).await;
     let import = async |into: &str, options: &str| {
         shell(&to, &format!("kontiki --secret-file secret -n {into} etcd import --once --from http://{etcd} {options}")).await
@@ -109,12 +112,13 @@ async fn https_addresses_for_grpc_and_probes_serve_no_plaintext_while_the_cluste
     let secret = shell(&cluster, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt").await.expect_ok();
     let addr = cluster.node(1).addr().to_owned();
     cluster.node(1).set_env("KONTIKI_SECRET", secret.trim());
+    cluster.node(1).add("--insecure", "true");
     cluster.node(1).set("--listen", &format!("https://{addr}"));
     cluster.node(1).set("--http", &format!("https://{http}"));
     cluster.start_all();
     let probe = format!("curl -sf --noproxy '*' --cacert ca.crt https://{http}/readyz");
     until("it is ready over TLS", async || shell(&cluster, &probe).await.code == Some(0)).await;
-    shell(&cluster, "kontiki --secret-file secret access open; kontiki --secret-file secret put k v").await.expect_ok();
+    shell(&cluster, "kontiki --secret-file secret put k v").await.expect_ok();
     shell(&cluster, "kontiki get k").await.expect_failure(2, &["takes only TLS"]);
     assert_ne!(shell(&cluster, &probe.replace("https:", "http:")).await.code, Some(0));
 }

@@ -44,6 +44,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
+fn cluster_secret() -> String {
+    std::env::var("KONTIKI_SECRET").expect("the test exports a secret")
+}
+
+/// Starts one of the two members that the examples leave to other machines.
+async fn other_member(at: usize) -> Result<kontiki::Node, kontiki::Error> {
+    let members = ["10.0.0.1:7601", "10.0.0.2:7601", "10.0.0.3:7601"];
+    kontiki::Node::builder(format!("./{at}")).listen(members[at]).member_addresses(members).secret(cluster_secret()).start().await
+}
+
 mod one_node {
     example!("README.md", 1);
 
@@ -57,9 +67,7 @@ mod three_nodes {
 
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), kontiki::Error> {
-        let members = ["10.0.0.1:7601", "10.0.0.2:7601", "10.0.0.3:7601"];
-        let other = |at: usize| kontiki::Node::builder(format!("./{at}")).listen(members[at]).member_addresses(members).start();
-        let (first, _second, _third) = tokio::try_join!(start(0), other(1), other(2))?;
+        let (first, _second, _third) = tokio::try_join!(start(0), super::other_member(1), super::other_member(2))?;
         first.ready(std::time::Duration::from_secs(30)).await?;
         Ok(())
     }
@@ -95,9 +103,8 @@ mod member {
     example!("docs/develop/embedding.md", 2);
 
     pub(crate) async fn start_three() -> Result<(Node, Node, Node), Error> {
-        let members = ["10.0.0.1:7601", "10.0.0.2:7601", "10.0.0.3:7601"];
-        let other = |at: usize| Node::builder(format!("./{at}")).listen(members[at]).member_addresses(members).start();
-        tokio::try_join!(start(), other(1), other(2))
+        let secret = super::cluster_secret();
+        tokio::try_join!(start(&secret), super::other_member(1), super::other_member(2))
     }
 }
 
@@ -107,7 +114,8 @@ mod replaced {
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), Error> {
         let _nodes = super::member::start_three().await?;
-        instance("10.0.0.1:7602", "10.0.0.2:7601", async |client| assert!(client.put("k", "v").await.is_ok())).await
+        let secret = super::cluster_secret();
+        instance("10.0.0.1:7602", "10.0.0.2:7601", &secret, async |client| assert!(client.put("k", "v").await.is_ok())).await
     }
 }
 
@@ -117,7 +125,7 @@ mod remote_client {
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), Error> {
         let _nodes = super::member::start_three().await?;
-        call().await
+        call(&super::cluster_secret()).await
     }
 }
 

@@ -31,8 +31,6 @@ const IDENTITY: &str = "IDENTITY";
 const RESTORED: &str = "RESTORED";
 /// The lock file, which belongs to the process and is not moved with the data.
 const LOCK: &str = "LOCK";
-/// The file which says that the node being filled has no port. It is not moved, because the former cluster may have had callers.
-const PORTS: &str = "PORTS";
 
 /// The data directory that is being built. It is marked as incomplete until the rebuild finishes. Its methods block.
 #[derive(Debug)]
@@ -144,7 +142,7 @@ fn clear(data: &Path) -> Result<(), Error> {
 fn move_up(data: &Path, reporter: &Reporter) -> Result<(), Error> {
     let from = data.join(UNFINISHED).join(NODE);
     let (identity, rest): (Vec<_>, Vec<_>) =
-        names(&from)?.into_iter().filter(|name| name != LOCK && name != PORTS).partition(|name| name == IDENTITY);
+        names(&from)?.into_iter().filter(|name| name != LOCK).partition(|name| name == IDENTITY);
     sync_folder(&from)?;
     for group in [rest, identity] {
         for name in group {

@@ -138,7 +138,7 @@ impl World {
         let clock = Arc::clone(&self.wall_ms);
         let log = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
         let env = Env { wall_ms: Arc::new(move || clock.load(SeqCst)), ..Env::production() };
-        let options = NodeOptions { data_dir: self.root.join("data"), network: false, log, ..NodeOptions::default() };
+        let options = NodeOptions { data_dir: self.root.join("data"), log, ..NodeOptions::default() };
         let node = Node::start_in(env, options).await.expect("starts");
         node.ready(MINUTE).await.expect("ready");
         let client = node.client();

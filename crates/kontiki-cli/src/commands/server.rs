@@ -107,7 +107,14 @@ fn by_flags(error: Error) -> Failure {
     let by_flag =
         |text: String, name: &&str| text.replace(&format!("etcd.{name}"), &format!("--etcd-{}", name.replace('_', "-")));
     let mut failure = Failure::from(error);
-    failure.message = failure.message.replace("level_max", "--level-max");
+    for (option, flag) in [
+        ("level_max", "--level-max"),
+        ("`NodeBuilder::secret`", "KONTIKI_SECRET or --secret-file"),
+        ("`NodeBuilder::insecure`", "KONTIKI_INSECURE=1"),
+        ("`NodeBuilder::http_open`", "--http-open"),
+    ] {
+        failure.message = failure.message.replace(option, flag);
+    }
     Failure {
         message: ETCD_FLAGS.iter().fold(failure.message.replace("http_listen", "http").replace("etcd.listen", "--etcd"), by_flag),
         ..failure
@@ -187,6 +194,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
         secret,
         certificates,
         node_names,
+        insecure: settings.insecure,
         http_open: settings.http_open,
         rules_max_age: settings.rules_max_age,
     };

@@ -202,7 +202,10 @@ server_settings! {
         #[serde(alias = "secret-file")]
         pub secret_file: Option<SettingValue>,
     },
-    /// Serve /metrics and the console without authentication, even in a closed cluster
+    /// Let every caller do everything, even from other machines, until `access close`. With credentials, accept plaintext too
+    #[arg(long, env = "KONTIKI_INSECURE", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub insecure: Option<String> => SettingValue,
+    /// Serve /metrics and the console without authentication, even to other machines and in a closed cluster
     #[arg(long, env = "KONTIKI_HTTP_OPEN", hide_env_values = true, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub http_open: Option<String> => SettingValue or "http-open",
     /// Refuse users once the node has been unable to confirm its access rules for this long [default: a disconnected node keeps

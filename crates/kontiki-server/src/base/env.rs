@@ -80,6 +80,11 @@ pub trait Listen: Send + Sync + 'static {
     /// Binds the address `host:port`. Port 0 selects any free port.
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
 
+    /// Whether strangers may be able to reach an address that is not on loopback.
+    fn is_shared(&self) -> bool {
+        true
+    }
+
     /// How many files and connections the process may have open.
     fn descriptors_max(&self) -> u64 {
         u64::MAX

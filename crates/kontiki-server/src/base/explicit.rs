@@ -8,6 +8,7 @@ use crate::base::options::NodeOptions;
 /// The options that were set through a method of the builder.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Explicit {
+    pub(crate) listen: bool,
     pub(crate) snapshot_rate: bool,
     pub(crate) disk_reserve: bool,
     pub(crate) log: bool,

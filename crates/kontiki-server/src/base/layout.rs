@@ -26,8 +26,6 @@ pub(crate) const SAW_CLUSTER_FILE: &str = "SAW_CLUSTER";
 pub(crate) const LINEAGE_FILE: &str = "LINEAGE";
 /// Records that the directory has had a log.
 pub(crate) const OPENED_FILE: &str = "OPENED";
-/// Records whether a single-node store has ever had a port.
-pub(crate) const PORTS_FILE: &str = "PORTS";
 /// Exists from the moment that a former member learns of its readmission until it has a new identity.
 pub(crate) const READMITTED_FILE: &str = "READMITTED";
 /// Records that the node leaves its cluster of its own accord, or has left it.

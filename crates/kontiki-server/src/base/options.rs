@@ -16,7 +16,7 @@ use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId};
 use crate::base::etcd::EtcdOptions;
 use crate::base::security::SecurityOptions;
 
-/// The default listen address: any free port on loopback. Suitable for a single embedded node.
+/// The listen address that stands for any free port on loopback.
 pub const LISTEN_ANYWHERE: &str = "127.0.0.1:0";
 /// The default name of a new cluster.
 pub(crate) const DEFAULT_CLUSTER_NAME: &str = "kontiki";
@@ -44,8 +44,9 @@ pub struct NodeOptions {
     /// `kontiki`.
     pub cluster_name: String,
     /// The `host:port` on which to serve gRPC to clients and peers. Port 0 selects any free port and is only for a single
-    /// node. Default `127.0.0.1:0`. With the prefix `https://`, the node neither accepts nor makes gRPC connections without
-    /// TLS.
+    /// node. An address that other machines can reach needs [`NodeOptions::security`]. With the prefix `https://`, the node
+    /// neither accepts nor makes gRPC connections without TLS. Default: empty, which opens no port. The node then serves only its
+    /// own process, and must be the only member.
     pub listen: String,
     /// The address at which others reach this node, if it differs from its member address (or, for a single node, from
     /// `listen`).
@@ -99,9 +100,6 @@ pub struct NodeOptions {
     pub level_max: Level,
     /// Encryption and access control.
     pub security: SecurityOptions,
-    /// Whether the node opens a gRPC port. Without one, it serves only its own process and must be the only member. Default
-    /// true.
-    pub network: bool,
     /// The etcd front end.
     pub etcd: EtcdOptions,
 }
@@ -147,7 +145,7 @@ impl Default for NodeOptions {
             data_dir: PathBuf::new(),
             node_id: NodeId(1),
             cluster_name: String::new(),
-            listen: LISTEN_ANYWHERE.to_owned(),
+            listen: String::new(),
             advertise: None,
             http_listen: None,
             members: Vec::new(),
@@ -167,7 +165,6 @@ impl Default for NodeOptions {
             balance: true,
             level_max: Level::NEWEST,
             security: SecurityOptions::default(),
-            network: true,
             etcd: EtcdOptions::default(),
         }
     }
@@ -190,7 +187,8 @@ impl NodeOptions {
             return Err(config(format!("cluster_name has {length} bytes; give it at most {CLUSTER_NAME_BYTES_MAX}")));
         }
 
-        self.check_addresses()?;
+        self.check_listen()?;
+        self.check_other_ports()?;
         self.check_members()?;
         self.check_place()?;
         self.check_partitions()?;
@@ -209,8 +207,39 @@ impl NodeOptions {
         self.raft.check()
     }
 
-    fn check_addresses(&self) -> Result<(), Error> {
+    /// Whether the node opens a gRPC port.
+    pub(crate) fn listens(&self) -> bool {
+        !self.listen.is_empty()
+    }
+
+    fn check_listen(&self) -> Result<(), Error> {
+        if !self.listens() {
+            let given =
+                [("members", !self.members.is_empty()), ("join", !self.join.is_empty()), ("advertise", self.advertise.is_some())];
+            let Some((option, _)) = given.iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
+            return Err(config(format!("{option} is given without listen, so no node could reach this one; set listen")));
+        }
+
         let (listen_host, listen_port) = host_and_port("listen", &self.listen)?;
+        if let Some(advertise) = &self.advertise {
+            reachable("advertise", advertise)?;
+        } else if self.members.is_empty() && is_wildcard(listen_host) {
+            return Err(config(format!(
+                "listen is {}, which no other process can connect to as it is; set advertise to the address that others use",
+                self.listen
+            )));
+        }
+
+        if listen_port == 0 && self.members.len() > 1 {
+            return Err(config(format!(
+                "listen is {}, any free port, but the other members must know the port; set listen to this node's member address",
+                self.listen
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_other_ports(&self) -> Result<(), Error> {
         if let Some(http) = &self.http_listen {
             let (_, port) = host_and_port("http_listen", http)?;
             if port != 0 && *http == self.listen {
@@ -230,23 +259,7 @@ impl NodeOptions {
             }
         }
 
-        self.etcd.advertised().try_for_each(|(addr, _)| reachable("etcd.advertise", addr))?;
-        if let Some(advertise) = &self.advertise {
-            reachable("advertise", advertise)?;
-        } else if self.members.is_empty() && is_wildcard(listen_host) {
-            return Err(config(format!(
-                "listen is {}, which no other process can connect to as it is; set advertise to the address that others use",
-                self.listen
-            )));
-        }
-
-        if listen_port == 0 && self.members.len() > 1 {
-            return Err(config(format!(
-                "listen is {}, any free port, but the other members must know the port; set listen to this node's member address",
-                self.listen
-            )));
-        }
-        Ok(())
+        self.etcd.advertised().try_for_each(|(addr, _)| reachable("etcd.advertise", addr))
     }
 
     fn check_members(&self) -> Result<(), Error> {
@@ -287,9 +300,6 @@ impl NodeOptions {
             return Err(config(
                 "join and members are both given; members is for a new cluster, join for an existing one: give one",
             ));
-        }
-        if !self.network && (!self.join.is_empty() || self.members.len() > 1) {
-            return Err(config("the node has no network, and is given other nodes; leave one of the two out"));
         }
         self.join.iter().try_for_each(|address| reachable("join", address))?;
         check_zone("zone", &self.zone)?;

@@ -12,8 +12,8 @@ use crate::base::env::Env;
 /// election.
 pub(crate) const RULES_CURRENT_WITHIN: Duration = Duration::from_secs(5);
 
-/// Encryption and access control. A node with a secret or certificates uses TLS, and a cluster that it creates is closed
-/// (requires authentication). By default a node has neither.
+/// Encryption and access control. A node with a secret or certificates uses TLS, and is closed (requires authentication). By
+/// default a node has neither, and may then listen only on loopback.
 #[derive(Clone, Debug, Default)]
 pub struct SecurityOptions {
     /// The cluster's secret, the same on all nodes. The node derives its own certificate from it.
@@ -24,7 +24,10 @@ pub struct SecurityOptions {
     /// Name patterns that identify a certificate as a node's, such as `*.kv.example`. By default, a certificate is a node's
     /// if it is valid as a server certificate for a member's host.
     pub node_names: Vec<String>,
-    /// Serve `/metrics` to unauthenticated callers, even if the cluster requires authentication. Default false.
+    /// Let every caller do everything, even from other machines, until the cluster is closed explicitly. A node that also has
+    /// credentials accepts both TLS and plaintext, so that a running cluster can be closed without downtime. Default false.
+    pub insecure: bool,
+    /// Serve `/metrics` to unauthenticated callers, even on other machines and in a closed cluster. Default false.
     pub http_open: bool,
     /// Refuse users' calls if the node has been unable to confirm for this long that its access rules are current. Must be at
     /// least 5 s. By default, an isolated node keeps using the rules that it has.
@@ -34,6 +37,11 @@ pub struct SecurityOptions {
 impl SecurityOptions {
     pub(crate) fn has_credentials(&self) -> bool {
         self.secret.is_some() || self.certificates.is_some()
+    }
+
+    /// Whether the node requires authentication, whatever the access mode of its cluster.
+    pub(crate) fn is_always_closed(&self) -> bool {
+        self.has_credentials() && !self.insecure
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {

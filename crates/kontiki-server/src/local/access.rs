@@ -89,7 +89,7 @@ impl Local {
         let shown = rules.users.iter().filter(|(name, _)| with_users && (sees_all || **name == own));
         Ok(Users {
             version: rules.head.version,
-            mode: rules.head.mode,
+            mode: this.access.mode(&policy),
             users: shown.map(|(name, user)| (name.clone(), user.clone())).collect(),
             authority: this.access.own().authority.into(),
             now_ms: this.wall_ms(),

@@ -21,7 +21,6 @@ use crate::directory::incarnation;
 use crate::local::Local;
 use crate::services::grpc;
 use crate::services::http::Probes;
-use crate::start::first_port::FirstPort;
 use crate::start::handoff::Handoff;
 use crate::start::loops::{AuditRows, Clients, Loops};
 use crate::start::running::{Ground, Running};
@@ -83,17 +82,16 @@ pub(super) async fn assemble(
     let (links, ground) = open_replicas(&settings, &member, ended).await?;
     let (this, audit_rows) = shared_state(&settings, &ports, &member, &links, &ground);
     let clients = clients(&settings.env, &this, own.as_ref());
+    let exposure = ports.exposure.clone();
     let (node, sockets) = Assembled::new(this, clients, ports, ground, own.as_ref());
 
     let this = &node.this;
     let clients = &node.clients;
     let loops = Loops { this, clients, settings: &settings, member: &member, transport: &links.peers };
     let started = async {
-        node.run(loops.of_the_node(ended_connections, audit_rows, sockets.exposed()));
+        node.run(loops.of_the_node(ended_connections, audit_rows, exposure));
         let opens_system = wake_replicas(this, &settings.options).await?;
-        let first_port = FirstPort::detect(this, &settings, &member).await?;
         node.run(loops.of_the_cluster(opens_system));
-        first_port.secure(&clients.services, &settings, &member).await?;
         node.serve(&settings, &links, sockets)
     };
     if let Err(error) = started.await {
@@ -219,7 +217,7 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
         checked => checked?,
     }
 
-    if !options.network && has_peers {
+    if !options.listens() && has_peers {
         return Err(Error::new(
             ErrorKind::Config,
             "the node has no network, but its cluster has other members; give it one with `Node::builder` and `listen`",
@@ -280,7 +278,7 @@ impl Assembled {
             self.run([this.loops.spawn("serving etcd's API", front)]);
         }
 
-        if options.network {
+        if options.listens() {
             let services = grpc::Services::new(this.clone(), client.clone(), links.peers.clone())?;
             let acceptor = acceptor(this.access.guard.clone(), this, options);
             let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });

@@ -22,15 +22,15 @@ impl Node {
     /// Opens a single-node store in `data_dir`, and creates the directory if it is missing. The node listens on no port, so
     /// only this process can reach it, through [`Node::client`].
     ///
-    /// This is short for `Node::builder(data_dir).no_network().start()`, and fails like [`Node::start`]. To grow the store
+    /// This is short for `Node::builder(data_dir).start()`, and fails like [`Node::start`]. To grow the store
     /// into a cluster, start the same directory with [`NodeBuilder::listen`], and let other nodes [`NodeBuilder::join`] it.
     /// From then on, `open` fails with `ErrorKind::Config`.
     pub async fn open(data_dir: impl Into<PathBuf>) -> Result<Self, Error> {
-        Self::builder(data_dir).no_network().start().await
+        Self::builder(data_dir).start().await
     }
 
     /// Returns a builder for a node that keeps its data in `data_dir`. By default the node forms a single-node cluster,
-    /// serves this process, and listens on a free loopback port.
+    /// serves this process, and listens on no port.
     pub fn builder(data_dir: impl Into<PathBuf>) -> NodeBuilder {
         let options = NodeOptions { data_dir: data_dir.into(), ..NodeOptions::default() };
         let naming = Naming { finds_itself: true, is_list_plain: false };
@@ -62,9 +62,11 @@ impl NodeBuilder {
         self
     }
 
-    /// Where to serve gRPC, `host:port`.
+    /// Where to serve gRPC, `host:port`. An address that other machines can reach needs a [secret](NodeBuilder::secret),
+    /// [certificates](NodeBuilder::certificates) or [`NodeBuilder::insecure`]. Default: no port.
     pub fn listen(mut self, addr: impl Into<String>) -> Self {
         self.options.listen = addr.into();
+        self.more.explicit.listen = true;
         self
     }
 
@@ -75,13 +77,20 @@ impl NodeBuilder {
         self
     }
 
-    /// Where to serve `/metrics`, `/livez` and `/readyz`, `host:port`.
+    /// Where to serve `/metrics`, `/livez` and `/readyz`, `host:port`. An address that other machines can reach needs credentials
+    /// or [`NodeBuilder::http_open`].
     pub fn http(mut self, addr: impl Into<String>) -> Self {
         self.options.http_listen = Some(addr.into());
         self
     }
 
-    /// Where to serve etcd clients, `host:port`. Needs the cargo feature `etcd`.
+    /// Serves the metrics without authentication, even to other machines and in a closed cluster.
+    pub fn http_open(mut self) -> Self {
+        self.options.security.http_open = true;
+        self
+    }
+
+    /// Where to serve etcd clients, `host:port`. Needs the cargo feature `etcd`, and credentials as [`NodeBuilder::listen`] does.
     pub fn etcd(mut self, addr: impl Into<String>) -> Self {
         self.options.etcd.listen = Some(addr.into());
         self
@@ -291,9 +300,8 @@ impl NodeBuilder {
         self
     }
 
-    /// The cluster's secret, as printed by `kontiki secret`. Must be the same on all members. The node then uses TLS, and a
-    /// cluster that it creates requires authentication. So does a store from [`Node::open`] that gets its first port now. Any
-    /// other existing cluster stays open until it is closed explicitly.
+    /// The cluster's secret, as printed by `kontiki secret`. Must be the same on all members. The node then uses TLS, and
+    /// requires authentication.
     pub fn secret(mut self, secret: impl Into<Secret>) -> Self {
         self.options.security.secret = Some(secret.into());
         self
@@ -311,9 +319,17 @@ impl NodeBuilder {
         self
     }
 
-    /// Opens no port for gRPC: the node serves only its own process.
+    /// Lets every caller do everything, even from other machines, until the cluster is closed explicitly. Together with a secret or
+    /// certificates, the node accepts both TLS and plaintext, so that a running cluster can be closed without downtime.
+    pub fn insecure(mut self) -> Self {
+        self.options.security.insecure = true;
+        self
+    }
+
+    /// Undoes [`NodeBuilder::listen`]: the node opens no port for gRPC.
     pub fn no_network(mut self) -> Self {
-        self.options.network = false;
+        self.options.listen.clear();
+        self.more.explicit.listen = false;
         self
     }
 

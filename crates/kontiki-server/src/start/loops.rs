@@ -18,6 +18,7 @@ use kontiki_types::NodeId;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::cluster::access::exposure::Exposure;
 use crate::cluster::access::rules;
 use crate::cluster::identity::{bootstrap, own_address, restored, rivals};
 use crate::cluster::members::level;
@@ -75,13 +76,12 @@ impl Loops<'_> {
         self.this.loops.spawn(name, self.this.stopping.clone().run_until_cancelled_owned(work.boxed()).map(drop))
     }
 
-    /// Starts the loops that look after this node and follow its peers. `exposed` is the node's address, if other machines can
-    /// reach it.
+    /// Starts the loops that look after this node and follow its peers.
     pub(super) fn of_the_node(
         &self,
         ended: mpsc::Receiver<NodeId>,
         audit_rows: AuditRows,
-        exposed: Option<String>,
+        exposure: Exposure,
     ) -> Vec<JoinHandle<()>> {
         let Self { this, clients, settings, member, transport } = *self;
         let Parts { own, standing, map, network, disk, replicas, system, peers, loops, stopping, .. } = &**this;
@@ -101,7 +101,7 @@ impl Loops<'_> {
                 "detecting failed peers",
                 failure_detector::run(map.clone(), network.clone(), replicas.clone(), stopping.clone(), ended),
             ),
-            self.spawn("following the access rules", rules::run(this.clone(), transport.clone(), dir.clone(), exposed)),
+            self.spawn("following the access rules", rules::run(this.clone(), transport.clone(), dir.clone(), exposure)),
             self.spawn("writing the audit log", audit::run(this.clone(), transport.clone(), audit_rows)),
             loops.spawn(
                 "following the cluster level",

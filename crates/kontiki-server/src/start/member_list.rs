@@ -55,7 +55,7 @@ impl MemberList {
         let config = |message: String| Error::new(ErrorKind::Config, message);
         let has_id = !naming.finds_itself || options.node_id != FIRST;
         let is_plain = naming.is_list_plain;
-        if options.members.is_empty() || (has_id && !is_plain) {
+        if options.members.is_empty() || !options.listens() || (has_id && !is_plain) {
             return options.check().map(|()| None);
         }
         if has_id {
@@ -245,7 +245,7 @@ fn has_own_address(options: &NodeOptions) -> bool {
     let numeric = |addr: &str| address::canonical(addr).parse::<SocketAddr>().ok();
     let lists_loopback = options.members.iter().any(|(_, addr)| numeric(addr).is_some_and(|addr| addr.ip().is_loopback()));
     let is_usable = |at: SocketAddr| at.port() != 0 && !at.ip().is_unspecified() && (lists_loopback || !at.ip().is_loopback());
-    options.network && (options.advertise.is_some() || numeric(&options.listen).is_none_or(is_usable))
+    options.advertise.is_some() || numeric(&options.listen).is_none_or(is_usable)
 }
 
 /// Returns the address at which others reach this node: `advertise` if set, otherwise its address in `members`, otherwise

@@ -5,7 +5,7 @@ pub(crate) mod builder;
 pub(crate) mod ending;
 #[cfg(feature = "etcd")]
 mod etcd;
-mod first_port;
+mod exposure;
 mod handoff;
 pub(crate) mod joining;
 mod loops;

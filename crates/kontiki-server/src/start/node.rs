@@ -55,7 +55,7 @@ impl Node {
     /// automatically.
     ///
     /// Must be called inside a tokio runtime with time and I/O enabled. Errors: `Config` (invalid options, an address in
-    /// use), `Storage` (a directory that is foreign, damaged, locked, unreadable, or on a full disk).
+    /// use, an exposed port without credentials), `Storage` (a directory that is foreign, damaged, locked, unreadable, or on a full disk).
     ///
     /// On a multi-threaded runtime, the node gets [threads of its own](crate::NodeBuilder::threads).
     ///
@@ -194,7 +194,7 @@ impl Node {
     }
 
     /// Returns the address on which the node listens for gRPC, with the port that was actually bound. The port is 0 if the
-    /// node has no network.
+    /// node was started without [`listen`](crate::NodeBuilder::listen).
     pub fn addr(&self) -> &str {
         &self.parts.addr
     }

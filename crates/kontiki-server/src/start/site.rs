@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kontiki_client::Dial;
 use kontiki_types::access::Policy;
-use kontiki_types::{ClusterLevel, Error, Lineage, NodeId, StoreId};
+use kontiki_types::{ClusterLevel, Error, ErrorKind, Lineage, NodeId, StoreId};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -15,6 +15,7 @@ use crate::base::etcd::WriteSnapshot;
 use crate::base::explicit::Explicit;
 use crate::base::memory::{MemorySettings, Shares};
 use crate::base::options::{NodeOptions, TlsOnly, check_zone};
+use crate::cluster::access::exposure::Exposure;
 use crate::cluster::members::level;
 use crate::cluster::replicas::checks;
 use crate::directory::departure::Departure;
@@ -22,6 +23,7 @@ use crate::directory::identity::{self, Identity};
 use crate::directory::readmitted::Readmitted;
 use crate::directory::{self, incarnation};
 use crate::services::http::{self, Probes};
+use crate::start::exposure;
 use crate::start::joining::{self, Newcomer};
 use crate::start::member_list::{MemberList, Naming, advertised};
 use crate::start::own_port::{Prober, answer_probes};
@@ -67,6 +69,9 @@ pub(super) struct Settings {
 impl Settings {
     pub(super) fn check(env: Env, mut options: NodeOptions, more: BuilderOptions) -> Result<Self, Error> {
         check_zone("leader_zone", &more.leader_zone)?;
+        if more.explicit.listen && !options.listens() {
+            return Err(Error::new(ErrorKind::Config, "listen is empty; give host:port, such as 127.0.0.1:7601"));
+        }
         let tls_only = options.take_tls_only()?;
         let mut options = options.without_urls();
         let shares = more.memory.apply(&mut options)?;
@@ -81,6 +86,7 @@ impl Settings {
 /// The bound ports. The HTTP port serves already, so that probes can follow a long start.
 pub(super) struct Ports {
     pub(super) sockets: Sockets,
+    pub(super) exposure: Exposure,
     pub(super) probes: Probes,
     /// The task that serves HTTP, and its address.
     pub(super) http: Option<(JoinHandle<()>, String)>,
@@ -93,6 +99,7 @@ pub(super) struct Ports {
 impl Ports {
     pub(super) async fn open(Settings { env, options, tls_only, .. }: &Settings) -> Result<Self, Error> {
         let mut sockets = Sockets::take(env, options, *tls_only).await?;
+        let exposure = exposure::check(env, options, &sockets)?;
         let stopping = CancellationToken::new();
         let aborting = CancellationToken::new();
         let until_it_runs = [stopping.clone().drop_guard(), aborting.clone().drop_guard()];
@@ -104,7 +111,7 @@ impl Ports {
             let incoming = Incoming::new(listener, acceptor, sockets.descriptors_max / HTTP_SHARE, aborting.clone());
             (tokio::spawn(http::serve(incoming, probes.clone(), stopping.clone())), addr)
         });
-        Ok(Self { sockets, probes, http, stopping, aborting, until_it_runs })
+        Ok(Self { sockets, exposure, probes, http, stopping, aborting, until_it_runs })
     }
 }
 
@@ -147,7 +154,7 @@ impl Member {
         }
 
         let guard = options.security.guard(env, store, vec![advertised(options, known.as_ref(), &sockets.addr)], "h2")?;
-        let access = Arc::new(Access::new(guard, rules, options.security.rules_max_age));
+        let access = Arc::new(Access::new(guard, rules, &options.security));
         let bare_dial = env.dial.clone();
         env.dial = secured(&bare_dial, &access, tls_only.grpc);
 
@@ -222,7 +229,7 @@ impl Opened {
     async fn settle_departure(self, env: &Env, options: &NodeOptions, bound: &str, is_tls_only: bool) -> Result<(), Error> {
         let (Some(identity), Some(members)) = (self.known, self.unclaimed_departure) else { return Ok(()) };
         let guard = options.security.guard(env, identity.store, vec![advertised(options, Some(&identity), bound)], "h2")?;
-        let access = Arc::new(Access::new(guard, self.rules, options.security.rules_max_age));
+        let access = Arc::new(Access::new(guard, self.rules, &options.security));
         let dial = secured(&env.dial, &access, is_tls_only);
 
         let is_active = unclaimed_departure::is_active(&dial, &identity, members.iter().chain(&options.join)).await;

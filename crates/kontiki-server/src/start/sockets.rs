@@ -27,20 +27,13 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Returns the first listen address that other machines can reach, if any. The gRPC address is checked before the etcd
-    /// addresses.
-    pub(super) fn exposed(&self) -> Option<String> {
-        let is_exposed = |addr: &&String| addr.parse::<SocketAddr>().is_ok_and(|addr| !addr.ip().to_canonical().is_loopback());
-        [&self.addr].into_iter().chain(self.etcd.iter().map(|(_, addr)| addr)).find(is_exposed).cloned()
-    }
-
     pub(super) async fn take(env: &Env, options: &NodeOptions, tls_only: TlsOnly) -> Result<Self, Error> {
-        let (grpc, addr) = if options.network {
+        let (grpc, addr) = if options.listens() {
             listen(env, "listen", &options.listen).await?
         } else {
             (Box::new(NoPort) as _, LISTEN_ANYWHERE.to_owned())
         };
-        if options.network
+        if options.listens()
             && let Some(warning) = loopback_warning(&options.listen, &addr)
         {
             tracing::warn!("{warning}");
@@ -96,7 +89,7 @@ fn loopback_warning(listen: &str, bound: &str) -> Option<String> {
     ))
 }
 
-/// The listener of a node without a network.
+/// The listener of a node without a gRPC port.
 struct NoPort;
 
 impl Listener for NoPort {

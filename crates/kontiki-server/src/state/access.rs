@@ -1,5 +1,7 @@
 //! This node's TLS layer (`Guard`), its copy of the access rules, and when that copy was last known to be current.
 //! `cluster/access/rules.rs` keeps the copy up to date, and `authorizer.rs` authorizes calls with it.
+//!
+//! **Invariant:** a node with credentials is closed, whatever mode the rules state, unless it was started as insecure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,12 +9,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kontiki_tls::{Guard, Leaf, Own};
-use kontiki_types::access::{Fingerprint, Mode, Policy, ROOT};
+use kontiki_types::access::{Fingerprint, Mode, Policy, ROOT, Rules};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::base::security::SecurityOptions;
 use crate::state::refusals::RefusalLog;
 use crate::state::tenants::Tenants;
 
@@ -25,6 +28,8 @@ pub(crate) struct Access {
     pub guard: Option<Arc<dyn Guard>>,
     /// The value of `SecurityOptions::rules_max_age`.
     pub rules_max_age: Option<Duration>,
+    /// Whether the node has credentials and was not started as insecure.
+    pub is_always_closed: bool,
     /// The version of the rules that the node enforces.
     pub adopted: watch::Sender<u64>,
     /// The version of the rules that is stored in the data directory.
@@ -37,7 +42,7 @@ pub(crate) struct Access {
     /// Enforces the quotas of the namespaces in the rules.
     pub tenants: Arc<Tenants>,
     policy: ArcSwap<Policy>,
-    /// Whether the cluster is open (unauthenticated) and etcd's authentication is disabled. Authorizing a call then reads only
+    /// Whether the node is open (unauthenticated) and etcd's authentication is disabled. Authorizing a call then reads only
     /// this flag.
     is_open: AtomicBool,
     /// The latest time at which the rules were known to be current.
@@ -48,20 +53,22 @@ pub(crate) struct Access {
 
 impl Access {
     /// Starts with the rules from the data directory.
-    pub(crate) fn new(guard: Option<Arc<dyn Guard>>, policy: Policy, rules_max_age: Option<Duration>) -> Self {
+    pub(crate) fn new(guard: Option<Arc<dyn Guard>>, policy: Policy, security: &SecurityOptions) -> Self {
+        let is_always_closed = security.is_always_closed();
         let rules = policy.rules();
         let tenants = Arc::<Tenants>::default();
         tenants.adopt(policy.namespaces());
         Self {
             tenants,
             guard,
-            rules_max_age,
+            rules_max_age: security.rules_max_age,
+            is_always_closed,
             adopted: watch::Sender::new(rules.head.version),
             kept: watch::Sender::new(rules.head.version),
             behind: Notify::new(),
             changing: tokio::sync::Mutex::default(),
             refusals: Mutex::default(),
-            is_open: AtomicBool::new(rules.head.mode == Mode::Open && !policy.logins().enabled),
+            is_open: AtomicBool::new(!is_always_closed && rules.head.mode == Mode::Open && !policy.logins().enabled),
             policy: ArcSwap::from_pointee(policy),
             confirmed: Mutex::default(),
             plaintext: Mutex::default(),
@@ -76,12 +83,17 @@ impl Access {
         self.policy().rules().head.version
     }
 
+    /// Returns the mode in which this node applies `policy`.
+    pub(crate) fn mode(&self, policy: &Policy) -> Mode {
+        if self.is_always_closed { Mode::Closed } else { policy.rules().head.mode }
+    }
+
     pub(crate) fn is_open(&self) -> bool {
         self.is_open.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        !self.is_open() && self.policy().rules().head.mode == Mode::Closed
+        !self.is_open() && self.mode(&self.policy()) == Mode::Closed
     }
 
     /// Whether etcd's authentication is enabled.
@@ -127,7 +139,7 @@ impl Access {
     /// Enforces these rules from now on, if they are newer.
     pub(crate) fn adopt(&self, policy: Policy) {
         let version = policy.rules().head.version;
-        let mode = policy.rules().head.mode;
+        let mode = self.mode(&policy);
         let has_logins = policy.logins().enabled;
         self.adopted.send_if_modified(|adopted| {
             if version <= *adopted {
@@ -137,7 +149,7 @@ impl Access {
             self.tenants.adopt(policy.namespaces());
             let before = self.policy.swap(Arc::new(policy));
             self.is_open.store(mode == Mode::Open && !has_logins, Ordering::Release);
-            if before.rules().head.mode != mode {
+            if self.mode(&before) != mode {
                 self.refusals.lock().clear();
             }
             if self.is_protected() {
@@ -169,7 +181,9 @@ impl Access {
     /// Returns the token that closes a plaintext connection made now, or `None` if the node must not make one.
     pub(crate) fn plaintext(&self) -> Option<CancellationToken> {
         let ending = self.plaintext.lock().clone();
-        (!self.is_protected()).then_some(ending)
+        // A new node is closed until it has its cluster's rules, which it may have to fetch from members without TLS.
+        let asks_for_rules = !self.is_always_closed && self.version() == Rules::ASSUMED;
+        (asks_for_rules || !self.is_protected()).then_some(ending)
     }
 
     /// Closes the plaintext connections. New connections try TLS again.

@@ -101,7 +101,7 @@ impl Authorizer {
 
     fn authorize_by_rules(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
         let policy = self.access.policy();
-        match self.decide(&policy, origin, enforced(&policy, need), need) {
+        match self.decide(&policy, origin, self.enforced(&policy, need), need) {
             Ok(subject) if subject.is_trusted() => {}
             Ok(_) => self.check_rules_age()?,
             Err(forbidden) => {
@@ -109,7 +109,7 @@ impl Authorizer {
                 return Err(self.refusal(&policy, origin, forbidden));
             }
         }
-        if policy.rules().head.mode == Mode::Rehearsing
+        if self.access.mode(&policy) == Mode::Rehearsing
             && !origin.is_counted
             && let Err(forbidden) = self.decide(&policy, origin, Heed::All, need)
             // The node that first received the call has already counted an unauthenticated caller, together with its host.
@@ -119,6 +119,10 @@ impl Authorizer {
             return Ok(true);
         }
         Ok(false)
+    }
+
+    fn enforced(&self, policy: &Policy, need: Need<'_>) -> Heed {
+        if self.access.mode(policy) == Mode::Closed || policy.protects(need) { Heed::All } else { Heed::Acting }
     }
 
     fn decide<'p>(&self, policy: &'p Policy, origin: &Origin, heed: Heed, need: Need<'_>) -> Result<Subject<'p>, Forbidden<'p>> {
@@ -162,7 +166,7 @@ impl Authorizer {
             CallError::unavailable(format!("{} does not accept the node that has forwarded the call: {denied}", self.node))
         } else if is_sure
             && denied.reason == Denial::Unauthenticated
-            && policy.rules().head.mode != Mode::Closed
+            && self.access.mode(policy) != Mode::Closed
             && policy.logins().enabled
         {
             let why = "etcd's authentication is enabled, so its keys and the cluster's administration need credentials on this port too";
@@ -228,7 +232,7 @@ impl Authorizer {
     /// Returns whether the call would be allowed, without counting anything.
     pub(crate) fn may(&self, origin: &Origin, need: Need<'_>) -> bool {
         let policy = self.access.policy();
-        self.decide(&policy, origin, enforced(&policy, need), need).is_ok()
+        self.decide(&policy, origin, self.enforced(&policy, need), need).is_ok()
     }
 
     /// Returns the caller's name if the call would be allowed with authentication required, and otherwise the refusal.
@@ -291,7 +295,7 @@ impl Authorizer {
         let own = self.access.own();
         AccessStatus {
             has_tls: access.guard.is_some(),
-            mode: access.policy().rules().head.mode,
+            mode: access.mode(&access.policy()),
             rules_version: access.version(),
             rules_age_ms: self.system.rules_age().map(|age| age.as_millis() as u64),
             certificate_expires_ms: own.expires_ms,
@@ -299,10 +303,6 @@ impl Authorizer {
             distrusted,
         }
     }
-}
-
-fn enforced(policy: &Policy, need: Need<'_>) -> Heed {
-    if policy.rules().head.mode == Mode::Closed || policy.protects(need) { Heed::All } else { Heed::Acting }
 }
 
 fn check<'p>(subject: Result<Subject<'p>, Denied>, need: Need<'_>) -> Result<Subject<'p>, Forbidden<'p>> {

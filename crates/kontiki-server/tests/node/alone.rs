@@ -17,7 +17,7 @@ use tonic_health::pb::health_client::HealthClient;
 use crate::{PATIENCE, channel, error_of, free_addrs, http_get, start_when_free};
 
 fn options(root: &tempfile::TempDir) -> NodeOptions {
-    NodeOptions { data_dir: root.path().join("node"), partitions: 3, ..NodeOptions::default() }
+    NodeOptions { data_dir: root.path().join("node"), listen: "127.0.0.1:0".to_owned(), partitions: 3, ..NodeOptions::default() }
 }
 
 async fn keys(client: &Client) -> Result<Vec<String>, Error> {

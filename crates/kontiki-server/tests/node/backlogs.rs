@@ -31,6 +31,7 @@ impl Behind {
             data_dir: root.path().join("node"),
             partitions,
             http_listen: Some(http.clone()),
+            listen: "127.0.0.1:0".to_owned(),
             ..NodeOptions::default()
         };
         let node = start_when_free(&options).await;

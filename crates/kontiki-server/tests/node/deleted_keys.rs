@@ -11,7 +11,12 @@ use crate::PATIENCE;
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_of_deleted_keys_are_one_condition_that_covers_them_all() {
     let root = tempfile::tempdir().expect("a folder");
-    let options = NodeOptions { data_dir: root.path().join("node"), partitions: 1, ..NodeOptions::default() };
+    let options = NodeOptions {
+        data_dir: root.path().join("node"),
+        listen: "127.0.0.1:0".to_owned(),
+        partitions: 1,
+        ..NodeOptions::default()
+    };
     let node = Node::start(options).await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = node.client().with_timeout(4 * PATIENCE);

@@ -29,7 +29,7 @@ use crate::{PATIENCE, channel, error_of, eventually};
 
 /// Starts a single node with the smallest budget: 8 MiB for requests, and 4 MiB for responses.
 async fn start(root: &std::path::Path) -> Node {
-    let node = Node::builder(root.join("node")).memory(MEMORY_BYTES_MIN).start().await.expect("starts");
+    let node = Node::builder(root.join("node")).listen("127.0.0.1:0").memory(MEMORY_BYTES_MIN).start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     node
 }
@@ -198,7 +198,7 @@ async fn paused_scans_keep_their_room_only_until_another_caller_needs_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn huge_lists_are_rejected_before_they_are_decoded_even_without_a_budget() {
     let root = tempfile::tempdir().expect("a folder");
-    let node = Node::builder(root.path().join("node")).start().await.expect("starts");
+    let node = Node::builder(root.path().join("node")).listen("127.0.0.1:0").start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let channel = channel(node.addr()).await;
     let items = REQUEST_ITEMS_MAX + 1;

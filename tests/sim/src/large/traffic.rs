@@ -50,6 +50,10 @@ impl Listen for Traffic {
         let traffic = self.clone();
         async move { Ok(Box::new(Counted { inner: SimulatedListen.listen(addr).await?, traffic }) as Box<dyn Listener>) }.boxed()
     }
+
+    fn is_shared(&self) -> bool {
+        SimulatedListen.is_shared()
+    }
 }
 
 struct Counted<T> {

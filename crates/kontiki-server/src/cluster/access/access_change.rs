@@ -57,6 +57,11 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
         return Err(Reject::invalid(format!("there is no namespace {id}; `kontiki namespace list` lists the namespaces")).into());
     }
 
+    if this.access.is_always_closed && matches!(change, AccessChange::SetMode { mode: Mode::Open | Mode::Rehearsing, .. }) {
+        let remedy = "first restart each node with KONTIKI_INSECURE=1, or with `NodeBuilder::insecure`";
+        return Err(Reject::invalid(format!("the cluster stays closed, because {} has credentials; {remedy}", this.node)).into());
+    }
+
     let mut conditions = Vec::new();
     if let AccessChange::SetMode { mode: Mode::Closed, force } = change {
         let map = this.system.read(&system).await?.map;

@@ -19,6 +19,7 @@ use kontiki_types::{NodeId, PartitionId};
 use tokio::time::{Instant, sleep};
 
 use crate::base::env::DataDir;
+use crate::cluster::access::exposure::{self, Exposure};
 use crate::directory;
 use crate::state::Access;
 use crate::state::this_node::ThisNode;
@@ -45,10 +46,11 @@ pub(crate) fn hear(access: &Access, answer: &v1::PingResponse, since: Instant) {
     }
 }
 
-/// Runs until the node stops. `exposed` is the node's address, if other machines can reach it.
-pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>, exposed: Option<String>) {
+/// Runs until the node stops.
+pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>, exposure: Exposure) {
     let access = &this.access;
-    tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), log_mode(access, exposed), warn(access, this.node));
+    let report = exposure::report(access, &this.problems, this.node, exposure);
+    tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), report, warn(access, this.node));
 }
 
 /// Reloads the rules when the system partition changes. `reconcile` does so too, but may be blocked on a disk.
@@ -120,36 +122,6 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
         has_failed = kept.is_err();
         if has_failed {
             sleep(WRITE_RETRY_AFTER).await;
-        }
-    }
-}
-
-async fn log_mode(access: &Access, exposed: Option<String>) {
-    let mut adopted = access.adopted.subscribe();
-    let mut logged = None;
-    loop {
-        let is_closed = access.is_closed();
-        let is_protected = access.is_protected();
-        let remedy = if access.guard.is_some() { "" } else { "give all nodes a secret or certificates, then " };
-        match &exposed {
-            _ if logged == Some((is_closed, is_protected)) => {}
-            _ if is_closed => tracing::info!("the node is closed: callers need a key"),
-            _ if is_protected => {
-                tracing::info!("etcd's authentication protects its keys and the administration; other namespaces are open")
-            }
-            Some(addr) => tracing::warn!(
-                addr,
-                "the node is open to the network: every caller may do everything; {remedy}run `kontiki access close`"
-            ),
-            None if access.guard.is_some() => {
-                tracing::warn!("the node speaks TLS, but is open until `kontiki access close`")
-            }
-            None => tracing::info!("the node is open: it has no secret or certificates, and every caller may do everything"),
-        }
-
-        logged = Some((is_closed, is_protected));
-        if adopted.changed().await.is_err() {
-            return;
         }
     }
 }

@@ -164,7 +164,7 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
         ops.extend(merging_by_default(&plan.split_keys));
     }
 
-    let is_closed = this.access.guard.is_some() && this.level.known() >= Level::ACCESS;
+    let is_closed = this.access.is_always_closed && this.level.known() >= Level::ACCESS;
     if is_closed {
         ops.push(system::access::put_head(&Rules::empty(Rules::UNWRITTEN + 1, Mode::Closed).head));
     }

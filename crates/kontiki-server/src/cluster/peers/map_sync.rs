@@ -301,7 +301,8 @@ mod tests {
     async fn a_large_map_arrives_over_a_slow_link() {
         let folder = tempfile::tempdir().expect("a folder");
         let cuts = (b'a'..b'l').map(|byte| vec![byte; 1000]);
-        let node = Node::builder(folder.path().join("node")).boundaries(cuts).start().await.expect("starts");
+        let node =
+            Node::builder(folder.path().join("node")).listen("127.0.0.1:0").boundaries(cuts).start().await.expect("starts");
         node.ready(Duration::from_secs(30)).await.expect("ready");
         let since = Instant::now();
         let dial: Arc<dyn Dial> = Arc::new(SlowAnswers);
