@@ -1,7 +1,12 @@
 # Three nodes and Prometheus on one machine: docker compose --file deploy/compose.yaml up --detach --wait
-# The cluster is open unless KONTIKI_SECRET is set, so its ports are published only on loopback.
+# It needs KONTIKI_SECRET, from the environment or from the file deploy/.env.
 
 name: kontiki
+
+x-credentials: &credentials
+  KONTIKI_SECRET: "${KONTIKI_SECRET:?make one with `openssl rand -hex 32`, and keep it in deploy/.env}"
+  # With 1, callers without credentials are admitted too, until the cluster is closed.
+  KONTIKI_INSECURE: "${KONTIKI_INSECURE:-}"
 
 x-node: &node
   image: kontiki:0.1.12
@@ -36,19 +41,19 @@ services:
     build:
       context: ..
       dockerfile: deploy/Dockerfile
-    environment: [KONTIKI_ADVERTISE=n1:7601, KONTIKI_SECRET]
+    environment: {<<: *credentials, KONTIKI_ADVERTISE: "n1:7601"}
     ports: ["127.0.0.1:7601:7601", "127.0.0.1:7611:7611"]
     volumes: ["n1:/var/lib/kontiki"]
 
   n2:
     <<: *node
-    environment: [KONTIKI_ADVERTISE=n2:7601, KONTIKI_SECRET]
+    environment: {<<: *credentials, KONTIKI_ADVERTISE: "n2:7601"}
     ports: ["127.0.0.1:7602:7601", "127.0.0.1:7612:7611"]
     volumes: ["n2:/var/lib/kontiki"]
 
   n3:
     <<: *node
-    environment: [KONTIKI_ADVERTISE=n3:7601, KONTIKI_SECRET]
+    environment: {<<: *credentials, KONTIKI_ADVERTISE: "n3:7601"}
     ports: ["127.0.0.1:7603:7601", "127.0.0.1:7613:7611"]
     volumes: ["n3:/var/lib/kontiki"]
 

@@ -234,6 +234,13 @@ def check_upgrades() -> None:
     expect_join("when it is installed again")
 
 
+def check_compose_needs_a_secret() -> None:
+    os.environ["KONTIKI_SECRET"] = ""
+    if "openssl rand" not in failure(compose_services):
+        raise DrillError("the Compose file does not say how to make its secret")
+    os.environ["KONTIKI_SECRET"] = secrets.token_hex()
+
+
 def check_images() -> None:
     version = re.findall(r'(?m)^version = "(.*)"', (ROOT / "Cargo.toml").read_text())[0]
     (container,) = stateful_set(render("kontiki", {}))["spec"]["template"]["spec"]["containers"]
@@ -244,6 +251,7 @@ def check_images() -> None:
 
 
 def check() -> None:
+    check_compose_needs_a_secret()
     check_images()
     start_api_server()
     check_values()

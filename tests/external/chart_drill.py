@@ -5,7 +5,7 @@ Commands, variables, users, volumes and probes come from the manifests. This scr
 follows the procedures of docs/operate/deploy.md. A client writes all the time: no write may fail, and after each stage every
 acknowledged write must be there.
 
-Run it with `scripts/python chart-drill [release] [founder] [disasters] [s3] [compose]`, which provides its packages.
+Run it with `scripts/python chart-drill [release] [founder] [closing] [disasters] [s3] [compose]`, which provides its packages.
 
 KONTIKI_BIN names the program (default: the one of the dev profile). `helm`, `kubectl`, `docker-compose` and `openssl` must be in
 PATH. Needs Linux and root, and touches nothing outside its own namespaces and folder. `s3` needs `curl` and SeaweedFS's `weed`.
@@ -443,6 +443,20 @@ def check_sole_founder(host: Host, _secret: str) -> None:
     release.finish()
 
 
+def check_closing(host: Host, secret: str) -> None:
+    release = Release(host, "open", {"secret": secret})
+    with release.stage("start without credentials"):
+        release.upgrade({"tls": {"mode": "none"}})
+    with release.stage("a secret beside the switch"):
+        release.upgrade({"tls": {"mode": "secret"}, "extraEnv": [{"name": "KONTIKI_INSECURE", "value": "1"}]})
+    with release.stage("closing"):
+        release.stop_writer()
+        release.kontiki("access", "close")
+    with release.stage("the switch is removed"):
+        release.upgrade({"extraEnv": []})
+    release.finish()
+
+
 def seconds(duration: str) -> int:
     return sum(int(count) * {"h": 3600, "m": 60, "s": 1}[unit] for count, unit in re.findall(r"(\d+)([a-z]+)", duration))
 
@@ -481,6 +495,7 @@ def check_compose(host: Host, secret: str) -> None:
 CHECKS: dict[str, Callable[[Host, str], None]] = {
     "release": check_release,
     "founder": check_sole_founder,
+    "closing": check_closing,
     "disasters": check_disasters,
     "s3": check_s3,
     "compose": check_compose,

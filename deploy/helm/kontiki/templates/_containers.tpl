@@ -34,6 +34,9 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
   value: /etc/kontiki/tls/ca.crt
 - name: KONTIKI_NODE_NAMES
   value: {{ join "," .Values.tls.nodeNames | default (printf "*.%s" (include "kontiki.domain" .)) | quote }}
+{{- else }}
+- name: KONTIKI_INSECURE
+  value: "1"
 {{- end }}
 {{- with .Values.extraEnv }}
 {{- toYaml . | nindent 0 }}
