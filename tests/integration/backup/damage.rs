@@ -1,4 +1,4 @@
-//! Tests the way out for a single node with damaged files: `recover` saves what is readable, and lists every key that may be wrong.
+//! Tests the way out for nodes with damaged data: `recover` saves what is readable, and lists every key that may be wrong.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use futures::future::join_all;
 use kontiki::env::Env;
 use kontiki::offline::Survivor;
 use kontiki::{Bytes, Client, ErrorKind, Fault, Lifetime, PartitionId, WriteBatch};
-use kontiki_storage::engine::{Engine as _, RocksEngine, RocksOptions};
+use kontiki_storage::engine::{Batch, Engine as _, RocksEngine, RocksOptions};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::program;
 use rand::rngs::SmallRng;
@@ -231,4 +231,52 @@ async fn a_damaged_node_keeps_serving_and_names_a_remedy_that_works() {
     let said = program::run(command().chain(["--accept-loss"])).await.expect_ok();
     assert!(said.contains("FIRST KEY") && said.contains("what was damaged"), "{said}");
     assert!((KEYS - 1 - BLOCK_ROWS_MAX..KEYS - 1).contains(&rows(Path::new(&new)).len()));
+}
+
+/// Changes the end of a value in a stopped node's engine, with valid checksums, as bad memory would.
+fn falsify(dir: &Path, old: &str, new: &str) {
+    let engine = RocksEngine::open(&dir.join("data"), RocksOptions::default()).expect("opens");
+    let view = engine.view();
+    let mut cursor = view.cursor(&[], &[]).expect("a cursor");
+    cursor.seek(&[]).expect("seeks");
+    while cursor.valid() && !cursor.value().ends_with(old.as_bytes()) {
+        cursor.next().expect("reads");
+    }
+    assert!(cursor.valid(), "no record ends with {old}");
+
+    let mut batch = Batch::new();
+    let kept = cursor.value().len() - old.len();
+    batch.put(cursor.key(), &[&cursor.value()[..kept], new.as_bytes()].concat());
+    engine.write(&batch).expect("writes");
+    engine.flush().expect("flushes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recover_does_not_pass_off_a_replica_that_has_failed_a_check_as_sound() {
+    let mut cluster = Cluster::prepare(3, Cuts::Even(1));
+    cluster.each_with("--check-period", "off");
+    cluster.start_all();
+    cluster.all_ready().await;
+    let addrs = cluster.addrs();
+    let check = async || program::run_at(&addrs, &["--timeout", "60s", "check"]).await;
+    cluster.client().await.with_timeout(DEADLINE).put("balance", "amount 100").await.expect("writes");
+    // A check also waits until every replica has applied the write.
+    check().await.expect_ok();
+
+    for (node, wrong) in [(1, "amount 101"), (2, "amount 102")] {
+        cluster.node(node).stop().await;
+        falsify(cluster.node(node).data(), "amount 100", wrong);
+        cluster.node(node).start();
+        cluster.all_ready().await;
+    }
+    let found = check().await;
+    assert!(found.code == Some(1) && found.out.contains("no majority agrees"), "{found:?}");
+    cluster.kill_all().await;
+
+    let [first, second, third] = [0, 1, 2].map(|at| text(cluster.nodes()[at].data()));
+    let to = text(&cluster.folder().join("new"));
+    let recover = ["recover", "--force", "--from", &first, "--from", &second, "--from", &third, "--to", &to];
+    program::run(recover).await.expect_failure(STORAGE, &["the replica of p2 on", "has failed a check", "--accept-loss"]);
+    let said = program::run(recover.into_iter().chain(["--accept-loss"])).await.expect_ok();
+    assert!(said.contains("ANYTHING: it has failed a check"), "{said}");
 }

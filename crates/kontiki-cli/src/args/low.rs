@@ -477,7 +477,7 @@ pub struct RecoverArgs {
     /// Recover even if every partition still has a quorum in these directories, so that the old cluster could still serve
     #[arg(long)]
     pub force: bool,
-    /// Recover even if some keys have no replica left, or are affected by damage. Without it, the command only lists them
+    /// Recover even if some keys have no replica left, are affected by damage, or have failed a replica check. Without it, the command only lists them
     #[arg(long)]
     pub accept_loss: bool,
     /// Replicas per partition of the new cluster, once it has enough nodes

@@ -30,6 +30,7 @@ use self::losses::Loss;
 use self::survey::Survey;
 use super::backup::{note, shown_in};
 use super::cluster::{other_namespace, show_keys, user_bound};
+use super::findings;
 use super::import::bar;
 use super::restore::start_with;
 use crate::args::Recover;
@@ -177,8 +178,17 @@ fn damage(survey: &Survey, losses: &[Loss], encoding: Encoding) -> Option<String
                     only other nodes held cannot be listed";
     let mut parts = Vec::new();
     parts.extend(has_stand_in(survey).then(|| stand_in.to_owned()));
+    parts.extend(survey.pieces.iter().filter_map(failed_check));
     parts.extend((!losses.is_empty()).then(|| losses::table(losses, encoding)));
     (!parts.is_empty()).then(|| parts.join("\n"))
+}
+
+/// Describes the replica check that the source of a range has failed, if it has.
+fn failed_check(piece: &Piece) -> Option<String> {
+    let source = piece.source.as_ref()?;
+    let [detail, span, _] = findings::describe(source.failed_check()?);
+    let (node, partition) = source.name();
+    Some(format!("the replica of {partition} on {node} has failed a check, so its rows may be wrong: {detail}, {span}"))
 }
 
 /// Returns the split keys of the namespace `default`, from the newest known partitions. Their descriptors may date from different
@@ -206,6 +216,7 @@ fn report(survey: &Survey) -> Vec<Value> {
             "last": log.map(|source| end(source.found.last)),
             "majority_seen": piece.has_quorum(),
             "not_seen": piece.not_seen().iter().map(|node| node.0).collect::<Vec<_>>(),
+            "failed_check": source.and_then(Held::failed_check).map(findings::to_json),
             "broken": survey.broken.get(&id).into_iter().flat_map(|nodes| nodes.values()).collect::<Vec<_>>(),
         }))
     });
@@ -229,6 +240,7 @@ fn lines(survey: &Survey, encoding: Encoding) -> String {
             None if node.is_none() => "EVERYTHING: no replica is left".to_owned(),
             None if nodes.is_empty() => "what was damaged".to_owned(),
             None => format!("what was damaged, and what only {} knew", nodes.join(", ")),
+            Some(_) if source.and_then(Held::failed_check).is_some() => "ANYTHING: it has failed a check".to_owned(),
             Some(_) if piece.has_quorum() && affected.iter().any(|keys| keys.overlaps(&piece.keys)) => {
                 "what was damaged".to_owned()
             }

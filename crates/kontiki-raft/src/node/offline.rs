@@ -25,6 +25,7 @@ use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::Engine;
 use kontiki_storage::log::{Log, LogOptions, LogReader, Record, Recovered, RecoveredGroup};
 use kontiki_storage::machine::{self, Load, Machine, MachineReader};
+use kontiki_types::check::{CheckCommand, Finding};
 use kontiki_types::reshape::{Reshape, Seal};
 use kontiki_types::txn::{Decision, Step, TxnId, TxnStep};
 use kontiki_types::{CallError, Command, Descriptor, Fault, NodeId, PartitionId, Reject, ReplicaId, StoreId, Version, encoding};
@@ -79,6 +80,8 @@ pub struct FoundReplica {
     pub voters: VoterSets,
     /// The version of the newest write applied.
     pub clock: Version,
+    /// What the partition's replica checks have found and not cleared, as of the end of the log.
+    pub finding: Option<Finding>,
 }
 
 /// Each partition on the disk, with its replica or the reason why it cannot be read.
@@ -127,6 +130,7 @@ impl Offline {
             last: last.max(applied),
             voters: self.voters(&machine)?,
             clock: machine.reader().clock(),
+            finding: self.finding(&machine)?,
         })
     }
 
@@ -158,6 +162,23 @@ impl Offline {
             Ok(())
         })?;
         Ok(voters)
+    }
+
+    /// Returns the finding as of the end of the log. A replica that a check has stopped never applies the entry that says so.
+    fn finding(&self, machine: &Machine) -> Result<Option<Finding>, Fault> {
+        let mut newest = machine.reader().check_state().finding.clone();
+        self.entries(machine.descriptor().id, not_applied(machine)..=u64::MAX, |entries| {
+            for entry in entries {
+                if let EntryPayload::Normal(payload) = &entry.payload
+                    && let Ok(Command::Check(check)) = encoding::decode::<Command<&[u8]>>(&payload.0)
+                    && let CheckCommand::End { state, .. } = *check
+                {
+                    newest = state.finding;
+                }
+            }
+            Ok(())
+        })?;
+        Ok(newest.map(|(finding, _)| finding))
     }
 
     fn machine(&self, partition: PartitionId) -> Result<Machine, Fault> {

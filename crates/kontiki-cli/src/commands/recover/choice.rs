@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kontiki::offline::{FoundReplica, LogEnd, VoterSets};
-use kontiki::{Descriptor, KeyRange, NamespaceId, NodeId, PartitionId, ReplicaId, Seal, Version};
+use kontiki::{Descriptor, Finding, KeyRange, NamespaceId, NodeId, PartitionId, ReplicaId, Seal, Version};
 
 /// A replica found in one of the surviving data directories.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ pub struct Held {
     pub applied_index: Option<u64>,
     pub seal: Option<Seal>,
     pub clock: Version,
-    /// Whether damage has affected some of the replica's keys.
+    /// Whether damage has affected some of the replica's keys, or a check has found that it differs from the majority.
     pub is_damaged: bool,
 }
 
@@ -42,7 +42,7 @@ impl Held {
             applied_index: None,
             seal: None,
             clock: found.clock,
-            is_damaged: false,
+            is_damaged: is_outvoted(&found),
             found,
         }
     }
@@ -57,6 +57,13 @@ impl Held {
         self.now.epoch.bounds == 0
     }
 
+    /// Returns the finding because of which the replica's rows may be wrong: a check has outvoted the replica, or has found no
+    /// majority. A finding about an only replica means damaged files, whose keys are listed exactly.
+    pub fn failed_check(&self) -> Option<&Finding> {
+        let is_undecided = |finding: &Finding| finding.replaced.is_empty() && self.found.descriptor.replicas.len() > 1;
+        self.found.finding.as_ref().filter(|finding| is_outvoted(&self.found) || is_undecided(finding))
+    }
+
     /// Returns whether the replica has a stored state machine, or a log from which to build one.
     fn has_data(&self) -> bool {
         self.applied_index.is_some() || self.found.last > LogEnd::default()
@@ -68,6 +75,10 @@ impl Held {
         let range_epoch = self.now.epoch.bounds;
         (range_epoch, self.committed.as_ref().is_some_and(|committed| committed.epoch.bounds == range_epoch), self.clock)
     }
+}
+
+fn is_outvoted(found: &FoundReplica) -> bool {
+    found.finding.iter().flat_map(|finding| &finding.replaced).any(|replaced| replaced.id == found.replica)
 }
 
 /// A key range that belongs to one partition and is recovered from one replica.

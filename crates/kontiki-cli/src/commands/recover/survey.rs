@@ -106,7 +106,7 @@ impl Survey {
                     }
                     let mut held = Held::new(node, found);
                     note(&mut held, &replayed);
-                    held.is_damaged = self.affected_on(node).iter().any(|keys| keys.overlaps(&held.now.range));
+                    held.is_damaged |= self.affected_on(node).iter().any(|keys| keys.overlaps(&held.now.range));
                     held.committed = is_committed.then(|| held.now.clone());
                     self.held.push(held);
                 }

@@ -19,8 +19,16 @@ fn on(node: u64, descriptor: Descriptor, term: u64, index: u64) -> Held {
     let last = LogEnd { term, leader: ReplicaId(0), index };
     let replica = ReplicaId(node);
     let clock = Version::ZERO;
-    let found =
-        FoundReplica { descriptor: descriptor.clone(), replica, applied: last, committed: last, last, voters: vec![], clock };
+    let found = FoundReplica {
+        descriptor: descriptor.clone(),
+        replica,
+        applied: last,
+        committed: last,
+        last,
+        voters: vec![],
+        clock,
+        finding: None,
+    };
     Held { committed: Some(descriptor), applied_index: (term > 0).then_some(index), ..Held::new(NodeId(node), found) }
 }
 
@@ -125,4 +133,23 @@ fn a_majority_is_one_of_the_voters_in_the_log_whatever_the_descriptor_says() {
     let fresh = changing(&[], &[1, 2]);
     assert!(fresh.has_quorum(), "no log says anything: the descriptor speaks");
     assert_eq!(fresh.not_seen(), nodes(&[3]));
+}
+
+#[test]
+fn an_outvoted_replica_loses_a_tie_and_is_named_if_it_is_the_source() {
+    let whole = partition(2, "..", 1);
+    let knowing = |node, index| {
+        let mut finding = Finding::default();
+        finding.replaced = vec![*whole.replica_on(NodeId(1)).expect("a voter")];
+        let held = on(node, whole.clone(), 1, index);
+        let found = FoundReplica { finding: Some(finding), ..held.found.clone() };
+        Held { committed: held.committed, applied_index: held.applied_index, ..Held::new(held.node, found) }
+    };
+    let source = |held: &[Held]| {
+        let source = pieces(held, &[]).remove(1).source.expect("a source");
+        (source.node.0, source.failed_check().is_some())
+    };
+
+    assert_eq!(source(&[knowing(1, 10), knowing(2, 10)]), (2, false));
+    assert_eq!(source(&[knowing(1, 10), on(2, whole.clone(), 1, 9)]), (1, true));
 }
