@@ -82,7 +82,7 @@ async fn keys_and_values_stay_text() {
     const MARKUP: &str = "\"><script>alert(1)<\\script>&";
     let (node, _folder) = node(|builder| builder.boundaries([MARKUP])).await;
     let client = node.client();
-    let console = Console::new(node.client());
+    let console = Console::new(node.client()).with_keys();
     client.put(MARKUP, "first").await.unwrap();
     client.put(MARKUP, MARKUP).await.unwrap();
     client.put(&b"\xff\x00 +%"[..], vec![0xfe; 1 << 20]).await.unwrap();
@@ -115,7 +115,7 @@ async fn keys_and_values_stay_text() {
 async fn listings_have_each_entry_once_across_pages_and_partitions() {
     let (node, _folder) = node(|builder| builder.boundaries(["a", "b/050", "b/090", "c", "d", "k030", "k031/x", "z"])).await;
     let client = node.client();
-    let console = Console::new(node.client());
+    let console = Console::new(node.client()).with_keys();
     let inside: Vec<String> = (0..120).map(|number| format!("{number:03}")).collect();
     let mut top = vec!["b/".to_owned()];
     top.extend(inside.iter().enumerate().map(|(at, name)| format!("k{name}{}", if at % 2 == 1 { "/" } else { "" })));
@@ -147,7 +147,7 @@ async fn slow_calls_are_listed_newest_first_with_their_stages() {
     let client = node.client();
     client.put("hidden/key", "hidden value").await.unwrap();
     client.write(WriteBatch::new().if_absent("hidden/key").put("hidden/key", "")).await.unwrap_err();
-    let shown = page(&Console::new(client).without_keys(), "?page=slow", 200).await;
+    let shown = page(&Console::new(client), "?page=slow", 200).await;
     assert!(!shown.contains("hidden/") && !shown.contains("hidden value") && !shown.contains("style="), "{shown}");
     let writes: Vec<_> = shown.split("<tr>").filter(|row| row.contains("<td>write</td><td>p2</td>")).collect();
     let [refused, written] = writes[..] else { panic!("two writes are listed: {shown}") };
@@ -161,7 +161,7 @@ async fn slow_calls_are_listed_newest_first_with_their_stages() {
 async fn a_partition_shows_the_time_of_its_last_complete_check() {
     let (node, _folder) = node(|builder| builder.check_period(Duration::MAX)).await;
     let client = node.client();
-    let console = Console::new(node.client()).without_keys();
+    let console = Console::new(node.client());
     let times = async || page(&console, "?page=partitions", 200).await.matches("<td class=\"muted\">20").count();
     assert_eq!(times().await, 0);
     let mut check = client.check_partition(PartitionId(2)).await.unwrap();
@@ -207,7 +207,7 @@ async fn a_restricted_user_sees_only_what_it_may() {
     client.add_user("clerk", None).await.unwrap();
     client.grant("clerk", [Right::Read.on_prefix("shop/")]).await.unwrap();
 
-    let console = Console::new(client.acting_as("clerk"));
+    let console = Console::new(client.acting_as("clerk")).with_keys();
     for name in ["overview", "nodes", "partitions", "slow", "keys", "transactions", "audit"] {
         let denied = page(&console, &format!("?page={name}"), 403).await;
         assert!(!denied.contains("hidden/"), "{denied}");
@@ -218,7 +218,14 @@ async fn a_restricted_user_sees_only_what_it_may() {
     assert!(!page(&console, "?page=leases", 200).await.contains("hidden"));
     let offered = links(&page(&console, "?page=keys", 403).await, "class=\"folder\"");
     assert_eq!(listed(&console, &offered[0]).await, ["key"]);
-    assert!(page(&Console::new(client), "?page=audit", 200).await.contains("clerk"));
+    assert!(page(&Console::new(client.clone()).with_keys(), "?page=audit", 200).await.contains("clerk"));
+
+    // By default, not even a client with all rights shows what is stored.
+    let console = Console::new(client);
+    for (name, status) in [("partitions", 200), ("keys", 404), ("value&key=hidden/key", 404), ("leases", 404), ("audit", 404)] {
+        let shown = page(&console, &format!("?page={name}"), status).await;
+        assert!(["hidden/bound", "hidden value", "hidden/lock"].iter().all(|secret| !shown.contains(secret)), "{shown}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -266,7 +273,7 @@ async fn a_hanging_node_and_a_lost_majority_are_named_quickly() {
     let mut cluster = Cluster::start(3, Cuts::Even(2)).await;
     let client = cluster.client().await;
     client.put("key", "kept").await.unwrap();
-    let console = Console::new(client);
+    let console = Console::new(client).with_keys();
     let comes_to_say = async |link: &str, words: &[&str]| {
         let deadline = Instant::now() + DEADLINE;
         loop {

@@ -43,10 +43,10 @@ pub struct Console {
 }
 
 impl Console {
-    /// Creates a console that shows what `client` may see, in all namespaces. A node's embedded client has all permissions, so
-    /// restrict it with [`Client::acting_as`].
+    /// Creates a console that shows the state of the cluster, and nothing that could reveal a stored key. `client` needs the
+    /// `observe` permission.
     pub fn new(client: Client) -> Self {
-        Self { client: client.with_timeout(CALL_MAX).with_attempts_of(ATTEMPT_MAX), hosts: Arc::new([]), shows_keys: true }
+        Self { client: client.with_timeout(CALL_MAX).with_attempts_of(ATTEMPT_MAX), hosts: Arc::new([]), shows_keys: false }
     }
 
     /// Adds host names under which browsers reach the console. A port after a name is ignored. Entries that are not host names,
@@ -59,10 +59,13 @@ impl Console {
         Self { hosts: self.hosts.iter().cloned().chain(added).collect(), ..self }
     }
 
-    /// Hides everything that could reveal a stored key: keys and values, partition boundaries, hot keys, leases, locks,
-    /// transactions and the audit log. The remaining pages need only the `observe` permission.
-    pub fn without_keys(self) -> Self {
-        Self { shows_keys: false, ..self }
+    /// Also shows keys and values, partition boundaries, hot keys, leases, locks, transactions and the audit log, in all
+    /// namespaces, as far as the client may see them.
+    ///
+    /// The console has no login, so mount it behind yours. A node's embedded client has all permissions, which
+    /// [`Client::acting_as`] restricts.
+    pub fn with_keys(self) -> Self {
+        Self { shows_keys: true, ..self }
     }
 
     /// Answers one request. Use it in a handler that picks a client for each user, or with a server that is not built on

@@ -2,11 +2,11 @@
 //! namespaces and the audit log. It is rendered on the server, and has no JavaScript.
 //!
 //! [`Console`] is a `tower` service over the types of the crate `http`, so it does not depend on the version of a web framework.
-//! It shows whatever its client may see and has no login, so mount it behind your application's authentication.
+//! It has no login, so it shows stored data only with [`Console::with_keys`].
 //!
 //! ```
 //! # fn example(client: kontiki_client::Client) {
-//! let console = kontiki_console::Console::new(client.acting_as("support")).hosts(["admin.example.com"]);
+//! let console = kontiki_console::Console::new(client).hosts(["admin.example.com"]);
 //! // With axum: Router::new().route_service("/admin/store", console)
 //! # let _ = console;
 //! # }

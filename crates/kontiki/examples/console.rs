@@ -22,7 +22,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The console shows only what its client may see. This user may see the cluster's status, and the keys under `shop/`.
     client.add_user("support", None).await?;
     client.grant("support", [Right::Observe.everywhere(), Right::Read.on_prefix("shop/")]).await?;
-    let console = Console::new(client.acting_as("support")).hosts(["shop.example.com"]);
+    let console = Console::new(client.acting_as("support")).with_keys().hosts(["shop.example.com"]);
 
     // The console has no login. In a real service, put this route behind your own authentication.
     let app = Router::new().route("/", get(async || "the shop")).route_service("/admin/store", console);

@@ -54,7 +54,7 @@ pub async fn run(client: Client, output: Output, listen: SocketAddr) -> Result<(
     let url = format!("http://{}{link}", listener.local_addr().map_err(failed)?);
     output.print(|| url.clone(), || json!({ "url": url }))?;
     say("kontiki: open this link in a browser; it works once. Ctrl-C ends the console");
-    let gate = Gate { console: Console::new(client), path, link, is_link_used: AtomicBool::new(false), cookie };
+    let gate = Gate { console: Console::new(client).with_keys(), path, link, is_link_used: AtomicBool::new(false), cookie };
     let routes = Router::new().fallback(answer).with_state(Arc::new(gate));
     tokio::select! {
         served = axum::serve(listener, routes).into_future() => Ok(served.map_err(failed)?),

@@ -142,7 +142,7 @@ async fn survive(mut signals: Signals) {
 fn serve_console(node: &Node, options: &NodeOptions, hosts: &[String]) {
     let Some(http) = &options.http_listen else { return };
     let own = [http.trim_start_matches("https://").to_owned(), node.status().node.addr];
-    let console = Console::new(node.client()).without_keys().hosts(own).hosts(hosts);
+    let console = Console::new(node.client()).hosts(own).hosts(hosts);
     node.serve_pages(move |request| console.respond(request));
 }
 

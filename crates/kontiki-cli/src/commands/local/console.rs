@@ -37,7 +37,7 @@ impl Lazy {
         }
 
         let options = ClientOptions { timeout: CONNECT_TIMEOUT, ..ClientOptions::default() };
-        let console = Console::new(Client::connect_with(endpoints.clone(), options).await?);
+        let console = Console::new(Client::connect_with(endpoints.clone(), options).await?).with_keys();
         *connected = Some((console.clone(), endpoints));
         Ok(console)
     }
