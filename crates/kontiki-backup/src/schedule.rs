@@ -121,13 +121,6 @@ impl Schedule {
         Self { policy: Policy { prove_every, ..self.policy }, ..self }
     }
 
-    /// Marks the settings as doubtful. It exists for the command line, which knows how they were spelled.
-    #[doc(hidden)]
-    pub fn doubt(mut self, summary: String, remedy: String) -> Self {
-        self.policy.doubts.push((summary, remedy));
-        self
-    }
-
     /// Reports the schedule's state in the node's metrics, its status and its list of problems. Needs the default feature
     /// `rocksdb`.
     #[cfg(feature = "rocksdb")]

@@ -263,7 +263,7 @@ impl ServerSettings {
             replicas: read(from.one("replicas", args.replicas, file.replicas), amounts::count)?,
             dead_after: read(from.one("dead_after", args.dead_after, file.dead_after), amounts::duration)?.unwrap_or(DEAD_AFTER),
             raft,
-            retention: read(from.one("retention", args.retention, file.retention), amounts::duration)?.unwrap_or(RETENTION),
+            retention: read(from.one("retention", args.retention, file.retention), amounts::period)?.unwrap_or(RETENTION),
             snapshot_rate: read(from.one("snapshot_rate", args.snapshot_rate, file.snapshot_rate), amounts::rate)?,
             disk_reserve: read(from.one("disk_reserve", args.disk_reserve, file.disk_reserve), amounts::bytes)?,
             memory: from.one("memory", args.memory, file.memory).as_ref().map(budget).transpose()?,
@@ -299,7 +299,9 @@ fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> R
     etcd.version = read(one("etcd_version", &args.etcd_version, &file.etcd_version), word)?.unwrap_or(etcd.version);
     let progress_every = one("etcd_progress_every", &args.etcd_progress_every, &file.etcd_progress_every);
     etcd.progress_every = read(progress_every, amounts::duration)?.unwrap_or(etcd.progress_every);
-    etcd.compact_after = read(one("etcd_compact_after", &args.etcd_compact_after, &file.etcd_compact_after), amounts::duration)?;
+    // etcd takes a bare number as hours.
+    let compact_after = one("etcd_compact_after", &args.etcd_compact_after, &file.etcd_compact_after);
+    etcd.compact_after = read(compact_after, amounts::duration_with_unit)?;
     let token_ttl = one("etcd_token_ttl", &args.etcd_token_ttl, &file.etcd_token_ttl);
     etcd.token_ttl = read(token_ttl, amounts::duration)?.unwrap_or(etcd.token_ttl);
     let any_password = one("etcd_any_password", &args.etcd_any_password, &file.etcd_any_password);

@@ -40,13 +40,11 @@ pub(super) struct Policy {
     pub keep: Keep,
     pub retention: Duration,
     pub prove_every: Duration,
-    /// The doubts that the caller has about the spelling of a setting, each with its remedy.
-    pub doubts: Vec<(String, String)>,
 }
 
 impl Policy {
     pub(super) fn new(retention: Duration) -> Self {
-        Self { every: HOUR / 2, full_every: None, keep: Keep::DEFAULT, retention, prove_every: DAY, doubts: Vec::new() }
+        Self { every: HOUR / 2, full_every: None, keep: Keep::DEFAULT, retention, prove_every: DAY }
     }
 
     pub(super) fn full_every(&self) -> Duration {
@@ -59,11 +57,11 @@ impl Policy {
             let remedy = format!("{remedy}; until then the schedule {}", self.sentence());
             Problem::new(code::BAD_SETTING, Severity::Warning, summary, remedy)
         };
-        self.all_doubts().into_iter().map(problem).collect()
+        self.doubts().into_iter().map(problem).collect()
     }
 
-    fn all_doubts(&self) -> Vec<(String, String)> {
-        let mut doubts = self.doubts.clone();
+    fn doubts(&self) -> Vec<(String, String)> {
+        let mut doubts = Vec::new();
         let period = self.keep.period;
         let [every, twice, full_every, retention, kept] =
             [self.every, self.every.saturating_mul(2), self.full_every(), self.retention, period].map(as_setting);

@@ -16,8 +16,6 @@ use crate::values::amounts;
 
 /// The shortest interval between backups.
 const EVERY_MIN: Duration = Duration::from_secs(1);
-/// A smaller interval without a unit is more likely a count, or minutes or days, than seconds.
-const BARE_SECONDS_MIN: u32 = 60;
 
 /// How many backups are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,27 +32,26 @@ pub struct Backups {
     every: Option<Duration>,
     full_every: Option<Duration>,
     keep: Option<Keep>,
-    /// The intervals that are small numbers without a unit, each with its flag.
-    unitless: Vec<(&'static str, u32)>,
 }
 
 impl Backups {
     /// Merges the flags with the settings file, and reads the credentials for S3 if they are needed.
     pub fn merge(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<Self, Failure> {
         let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
-        let every = one("backup_every", &args.backup_every, &file.backup_every);
-        let full_every = one("backup_full_every", &args.backup_full_every, &file.backup_full_every);
-        let unitless = [("--backup-every", &every), ("--backup-full-every", &full_every)].map(|(flag, given)| {
-            let seconds = amounts::count::<u32>(&given.as_ref()?.line()).ok()?;
-            (seconds < BARE_SECONDS_MIN).then_some((flag, seconds))
-        });
-        Ok(Self {
+        let backups = Self {
             to: one("backup_to", &args.backup_to, &file.backup_to).map(|given| location(&given, from.file)).transpose()?,
-            every: read(every, interval)?,
-            full_every: read(full_every, interval)?,
-            unitless: unitless.into_iter().flatten().collect(),
+            every: read(one("backup_every", &args.backup_every, &file.backup_every), interval)?,
+            full_every: read(one("backup_full_every", &args.backup_full_every, &file.backup_full_every), interval)?,
             keep: read(one("backup_keep", &args.backup_keep, &file.backup_keep), keep)?,
-        })
+        };
+
+        if backups.to.is_none() && (backups.every.or(backups.full_every).is_some() || backups.keep.is_some()) {
+            return Err(Failure::config(
+                "a schedule of backups is given without --backup-to (KONTIKI_BACKUP_TO), so none would be taken; give a location, \
+                 or remove the other --backup- settings",
+            ));
+        }
+        Ok(backups)
     }
 
     /// Refuses a location that would be lost if the data directory is lost or replaced.
@@ -74,12 +71,7 @@ impl Backups {
 
     /// Starts the schedule on a node, if a schedule is configured.
     pub fn start(&self, node: &Node, retention: Duration) -> Result<Option<Scheduler>, Error> {
-        let Some(to) = &self.to else {
-            if self.every.or(self.full_every).is_some() || self.keep.is_some() {
-                tracing::warn!("no backups are taken: the other --backup- settings have no effect without --backup-to");
-            }
-            return Ok(None);
-        };
+        let Some(to) = &self.to else { return Ok(None) };
         let mut schedule = Schedule::new(&node.client(), to).retention(retention).metrics_of(node);
         schedule = self.every.into_iter().fold(schedule, Schedule::every);
         schedule = self.full_every.into_iter().fold(schedule, Schedule::full_every);
@@ -88,10 +80,6 @@ impl Backups {
             Some(Keep::Chains(chains)) => schedule.keep(chains),
             Some(Keep::For(period)) => schedule.keep_for(period),
         };
-        for (flag, number) in &self.unitless {
-            let remedy = format!("add the unit that you mean: {number}s, {number}m, {number}h or {number}d");
-            schedule = schedule.doubt(format!("{flag} {number} has no unit, so it means seconds"), remedy);
-        }
         schedule.start().map(Some)
     }
 }
@@ -105,7 +93,7 @@ fn location(given: &Given, file: &Path) -> Result<Location, Failure> {
 }
 
 fn interval(typed: &str) -> Result<Duration, String> {
-    let interval = amounts::duration(typed)?;
+    let interval = amounts::period(typed)?;
     if interval < EVERY_MIN { Err(format!("give a time of at least {EVERY_MIN:?}, such as 30m")) } else { Ok(interval) }
 }
 
@@ -135,7 +123,6 @@ mod tests {
             every: Some(Duration::from_secs(600)),
             full_every: Some(Duration::from_secs(86_400)),
             keep: Some(Keep::Chains(3)),
-            unitless: Vec::new(),
         };
         assert_eq!(merged(&ServerArgs::default(), file), Ok(expected.clone()));
         let args = ServerArgs { backup_to: Some("/mnt/b".into()), backup_keep: Some("2d".into()), ..ServerArgs::default() };
@@ -145,9 +132,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_small_interval_without_a_unit_is_doubtful() {
-        let backups = merged(&ServerArgs::default(), "backup_every = 1800\nbackup_full_every = 7").expect("it starts");
-        assert_eq!(backups.unitless, [("--backup-full-every", 7)]);
+    fn a_large_interval_needs_no_unit() {
+        let backups = merged(&ServerArgs::default(), "backup_to = \"backups\"\nbackup_every = 1800").expect("it starts");
+        assert_eq!(backups.every, Some(Duration::from_secs(1800)));
     }
 
     #[test]
@@ -156,6 +143,9 @@ mod tests {
             ("backup_keep = 0", "1 or more"),
             ("backup_keep = 1.5", "such as 14d"),
             ("backup_every = \"10ms\"", "at least 1s"),
+            ("backup_full_every = 7", "7s, 7m, 7h or 7d"),
+            ("backup_every = \"10m\"", "without --backup-to"),
+            ("backup_to = \"\"\nbackup_keep = 3", "without --backup-to"),
             ("backup_to = \"/var/lib/kontiki/backups\"", "inside the data directory"),
             ("backup_to = \"gs://bucket/hidden\"", "backup_to in /etc/kontiki/server.toml"),
             ("backup_to = \"s3://id:hidden@bucket\"", "carries credentials"),

@@ -325,6 +325,8 @@ fn mistakes_are_named_with_their_source_and_their_value() {
         ("heartbeat = \"301ms\"", "from 100ms to 300ms"),
         ("heartbeat = 200", "with its unit"),
         ("retention = \"long\"", "such as 500ms"),
+        ("retention = 168", "168s, 168m, 168h or 168d"),
+        ("etcd_compact_after = 720", "add the unit"),
         ("snapshot_rate = \"fast\"", "KiB, MiB"),
         ("disk_reserve = \"some\"", "KiB, MiB"),
         ("memory = 512", "give at least 128MiB"),

@@ -16,6 +16,9 @@ const TIMES: &[(&[&str], f64)] = &[
     (&["w", "week", "weeks"], 604_800.0),
 ];
 
+/// In a long period, a smaller number without a unit is more likely a count, or hours or days, than seconds.
+const BARE_PERIOD_MIN: Duration = Duration::from_secs(300);
+
 /// Splits a text into a leading number, its unit, and the rest.
 fn amount(text: &str) -> (&str, &str, &str) {
     let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -49,6 +52,21 @@ pub fn duration(typed: &str) -> Result<Duration, String> {
         rest = after;
     }
     if total.is_zero() { Err("give a time above 0".to_owned()) } else { Ok(total) }
+}
+
+/// A [`duration`] that has a unit.
+pub fn duration_with_unit(typed: &str) -> Result<Duration, String> {
+    let time = duration(typed)?;
+    match amount(bare(typed)) {
+        (number, "", _) => Err(format!("add the unit that you mean: {number}s, {number}m, {number}h or {number}d")),
+        _ => Ok(time),
+    }
+}
+
+/// A [`duration`] that decides how long data is kept. A small number needs a unit, because seconds would discard the data.
+pub fn period(typed: &str) -> Result<Duration, String> {
+    let time = duration(typed)?;
+    if time < BARE_PERIOD_MIN { duration_with_unit(typed) } else { Ok(time) }
 }
 
 /// Parses a number of bytes: `64MiB`, `64M`, `64mb`, `64Mi`, `1.5GiB`, or a bare number. Units are powers of 1024, as in
