@@ -33,7 +33,7 @@ pub enum UserCommand {
         #[arg(long)]
         key: Option<String>,
     },
-    /// Grant a user permissions on the whole store, on a --namespace, or on a prefix
+    /// Grant a user permissions on a --namespace, on a prefix, or on all namespaces
     Grant(GrantArgs),
     /// Revoke permissions, given exactly as they were granted
     Revoke(GrantArgs),
@@ -47,9 +47,12 @@ pub struct GrantArgs {
     /// read, write, admin, observe (status and metrics); several with commas
     #[arg(required = true, value_parser = rights)]
     pub rights: Vec<Rights>,
-    /// Only on keys with this prefix; may be given several times [default: the whole --namespace, or without one the whole store]
+    /// Only on keys with this prefix; may be given several times [default: the whole namespace]
     #[arg(long)]
     pub prefix: Vec<String>,
+    /// Apply read and write to all namespaces, including future ones, as admin and observe do without --namespace and --prefix
+    #[arg(long, conflicts_with = "prefix")]
+    pub all_namespaces: bool,
 }
 
 /// The rights of one argument.

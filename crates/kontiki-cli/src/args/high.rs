@@ -336,10 +336,12 @@ impl HighArgs {
         }
 
         let task = task(command, global.namespace.as_deref(), encoding)?;
-        if matches!(task, Task::Access(AccessCommand::Open)) && global.typed.options.iter().any(|name| name == "namespace") {
-            return Err(Failure::usage(
-                "`access open` opens all namespaces; leave --namespace out if you mean that, or else use `kontiki user grant`",
-            ));
+        if global.typed.options.iter().any(|name| name == "namespace")
+            && let Some((effect, instead)) = wider_than_a_namespace(&task)
+        {
+            return Err(Failure::usage(format!(
+                "{effect}; leave --namespace out if you mean that, or else use `kontiki {instead}`"
+            )));
         }
 
         let (log, log_format, default) = match &task {
@@ -361,6 +363,15 @@ impl HighArgs {
             typed: global.typed,
             task,
         })
+    }
+}
+
+/// If a command would do harm beyond the namespace that its user has named, returns its effect, and the command for one namespace.
+fn wider_than_a_namespace(task: &Task) -> Option<(&'static str, &'static str)> {
+    match task {
+        Task::Access(AccessCommand::Open) => Some(("`access open` opens all namespaces", "user grant")),
+        Task::User(UserCommand::Remove { .. }) => Some(("`user remove` ends access to all namespaces", "user revoke")),
+        _ => None,
     }
 }
 

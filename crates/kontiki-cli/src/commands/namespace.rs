@@ -39,7 +39,7 @@ async fn warn_of_wide_grants(client: &Client) {
     let names: Vec<_> = users.map(|(name, _)| name.as_str()).collect();
     if !names.is_empty() {
         say(&format!(
-            "kontiki: grants on the whole store cover this namespace too: those of {}; grant with --namespace to keep teams apart",
+            "kontiki: grants on all namespaces cover this one too: those of {}; grant with --namespace to keep teams apart",
             names.join(", ")
         ));
     }

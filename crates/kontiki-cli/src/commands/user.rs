@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki::access::{AccessChange, Fingerprint, Grant, Mode, User, UserKey, Users, relative_time};
+use kontiki::access::{AccessChange, Fingerprint, Grant, Mode, Right, User, UserKey, Users, relative_time};
 use kontiki::namespace::{Namespaces, Selection};
 use kontiki::{AccessChanged, Client, Level, NamespaceId};
 use serde_json::{Map, Value, json};
@@ -75,11 +75,19 @@ pub fn unconfirmed_nodes(nodes: &[kontiki::NodeId]) -> Vec<u64> {
 }
 
 async fn grants(client: &Client, namespace: Option<&str>, args: &GrantArgs, encoding: Encoding) -> Result<Vec<Grant>, Failure> {
+    if args.all_namespaces && namespace.is_some() {
+        return Err(Failure::usage("--all-namespaces contradicts --namespace (KONTIKI_NAMESPACE); give one of them"));
+    }
+
+    let unprefixed = |right: Right| match right {
+        Right::Read | Right::Write if !args.all_namespaces => right.on_namespace(NamespaceId::DEFAULT),
+        _ => right.everywhere(),
+    };
     let prefixes: Vec<_> = args.prefix.iter().map(|prefix| encoding.decode("prefix", prefix)).collect::<Result<_, _>>()?;
     let mut grants = Vec::new();
     for right in args.rights.iter().flat_map(|rights| &rights.0) {
         grants.extend(prefixes.iter().map(|prefix| right.on_prefix(prefix.clone())));
-        grants.extend(prefixes.is_empty().then(|| right.everywhere()));
+        grants.extend(prefixes.is_empty().then(|| unprefixed(*right)));
     }
     let Some(name) = namespace else { return Ok(grants) };
     let id = client.namespace(name).await?.namespace_id();

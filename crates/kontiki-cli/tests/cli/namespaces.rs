@@ -159,6 +159,30 @@ async fn restore_and_recover_keep_all_namespaces_with_their_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_grant_reaches_other_namespaces_only_if_it_says_so() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let [secret, token] = ["secret", "token"].map(|name| folder.path().join(name).display().to_string());
+    std::fs::write(&secret, run(&mut command(&["secret"])).await.1).expect("written");
+    let server = Server::start(&["--secret-file", &secret], &[], Stdio::inherit()).await;
+    let root = async |line: &str| ok(&server, &format!("{line} --secret-file {secret}")).await;
+    std::fs::write(&token, root("user add viewer").await).expect("written");
+    for line in ["user grant viewer read,observe", "put k default", "namespace create payroll", "-n payroll put k payroll"] {
+        root(line).await;
+    }
+
+    let in_payroll = format!("-n payroll --token-file {token}");
+    assert_eq!(rows(&server, &format!("--token-file {token}")).await, "k=default");
+    fails(&server, &format!("get k {in_payroll}"), 6, "viewer may not read").await;
+
+    fails(&server, &format!("user grant viewer read --all-namespaces -n payroll --secret-file {secret}"), 2, "give one").await;
+    root("user grant viewer read --all-namespaces").await;
+    assert_eq!(rows(&server, &in_payroll).await, "k=payroll");
+
+    root("user revoke viewer read --all-namespaces").await;
+    assert!(root("user list").await.contains("  observe, read in default "));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_all_leaves_out_a_namespace_that_is_deleted_meanwhile() {
     let server = Server::start(&[], &[], Stdio::inherit()).await;
     let folder = tempfile::tempdir().expect("a folder");

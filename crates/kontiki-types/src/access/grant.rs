@@ -128,7 +128,7 @@ impl Grant {
                 Err(Reject::invalid("observe is not a permission on keys; grant it without a prefix or a namespace"))
             }
             Some(_) if self.namespace() == Some(NamespaceId::SYSTEM) => {
-                Err(Reject::invalid("the prefix is empty; give one, or leave it out to mean the whole store"))
+                Err(Reject::invalid("the prefix is empty; give one, or grant the right without a prefix"))
             }
             Some(bytes) if bytes > GRANT_PREFIX_BYTES_MAX => {
                 Err(Reject::invalid(format!("the prefix has {bytes} bytes, the limit is {GRANT_PREFIX_BYTES_MAX}; shorten it")))

@@ -104,7 +104,7 @@ const TABLE: &[(&str, &str)] = &[
     ("ww w w R wwwwww ...", "secret"),
     (".. w . R ...... ...", "user list"),
     (".. w w R ...... ...", "user add a"),
-    (".. w w R ...... ...", "user remove a"),
+    (".. R w R ...... ...", "user remove a"),
     (".. . . R ...... ...", "user grant a read"),
     (".. . . R ...... ...", "user revoke a read"),
     (".. w w R ...... ...", "access"),
