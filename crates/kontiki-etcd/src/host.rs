@@ -42,21 +42,21 @@ pub struct Tuning {
     pub kept_revisions: Option<u64>,
     /// The URLs at which clients reach this front end besides [`Settings::url`].
     pub more_urls: Vec<String>,
-    /// The allowed CORS origins. If set, only web pages from these origins may call this front end.
-    pub origins: Option<Vec<String>>,
+    /// The origins of the web pages that may call this front end. `*` stands for all.
+    pub origins: Vec<String>,
     /// Whether each method requires what it requires in etcd, where that differs from the cluster's own rights.
     pub follows_etcd: bool,
     /// Whether the node uses TLS on its port for peers.
     pub has_peer_tls: bool,
 }
 
-/// etcd's defaults.
+/// The defaults.
 static USUAL: Tuning = Tuning {
     txn_ops_max: PINNED_OPS_MAX,
     request_bytes_max: 1536 * 1024,
     kept_revisions: None,
     more_urls: Vec::new(),
-    origins: None,
+    origins: Vec::new(),
     follows_etcd: false,
     has_peer_tls: false,
 };

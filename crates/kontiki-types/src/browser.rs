@@ -20,9 +20,29 @@ pub fn is_other_origin<'r>(is_get: bool, authority: Option<&'r str>, header: imp
     }
 }
 
+/// The reason for refusing a request for which [`may_be_rebound`] holds.
+pub const REBOUND: &str = "without TLS, a browser may read this only at an IP address or at localhost";
+
+/// Returns whether a request without TLS may come from a page that has pointed its own host name at this server (DNS rebinding). Such
+/// a GET names no origin. Only `Accept-Language` tells it from a program's: browsers always send it, and a page cannot remove it.
+pub fn may_be_rebound<'r>(header: impl Fn(&'static str) -> Option<&'r [u8]>) -> bool {
+    let Some(authority) = header("host").filter(|_| header("accept-language").is_some()) else { return false };
+    let authority = String::from_utf8_lossy(authority);
+    let host = authority.split(':').next().unwrap_or_default();
+    !(host.starts_with('[') || host.eq_ignore_ascii_case("localhost") || host.parse::<std::net::Ipv4Addr>().is_ok())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_browser_that_calls_a_name_may_be_rebound() {
+        for (host, expected) in [("[::1]:1", false), ("10.0.0.1:1", false), ("LOCALHOST", false), ("10.0.0.1.example:1", true)] {
+            assert_eq!(may_be_rebound(|_| Some(host.as_bytes())), expected, "{host}");
+            assert!(!may_be_rebound(|name| (name == "host").then_some(host.as_bytes())), "{host}");
+        }
+    }
 
     #[test]
     fn only_programs_links_and_the_servers_own_pages_pass() {

@@ -25,7 +25,10 @@ async fn send(addr: &str, case: &Value) -> http::Response<Incoming> {
     let io = TokioIo::new(TcpStream::connect(addr).await.unwrap());
     let (mut sender, connection) = hyper::client::conn::http1::handshake::<_, Full<Bytes>>(io).await.unwrap();
     tokio::spawn(connection.with_upgrades());
-    let mut request = http::Request::builder().method(text(case, "method")).uri(text(case, "path")).header("host", addr);
+    let mut request = http::Request::builder().method(text(case, "method")).uri(text(case, "path"));
+    if case["headers"].get("host").is_none() {
+        request = request.header("host", addr);
+    }
     for (name, value) in case["headers"].as_object().into_iter().flatten() {
         request = request.header(name.as_str(), value.as_str().unwrap());
     }
@@ -134,7 +137,7 @@ async fn replay(addr: &str, case: &Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_requests_are_answered_as_by_etcd() {
-    let fronts = Fronts::start(1, &[]).await;
+    let fronts = Fronts::start(1, &[("--etcd-cors", "*")]).await;
     let mut count = 0;
     for line in include_str!("golden/gateway.jsonl").lines().filter(|line| line.starts_with('{')) {
         let case: Value = serde_json::from_str(line).unwrap();
@@ -142,6 +145,28 @@ async fn generated_requests_are_answered_as_by_etcd() {
         count += 1;
     }
     assert_eq!(count, 496);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn by_default_no_web_page_may_call_even_under_its_own_host_name() {
+    let http = kontiki_tests::ports::free_addr();
+    let fronts = Fronts::start(1, &[("--http", &http)]).await;
+    let etcd = &fronts.at[0].addr;
+    let status = async |addr: &str, method: &str, path: &str, headers: Value| {
+        let case = json!({"method": method, "path": path, "headers": headers, "body": r#"{"key":"YQ=="}"#});
+        send(addr, &case).await.status().as_u16()
+    };
+    for origin in ["https://page.example", "http://page.example", "null"] {
+        let simple = json!({"origin": origin, "host": "page.example", "content-type": "text/plain"});
+        assert_eq!(status(etcd, "POST", "/v3/kv/put", simple).await, 403);
+        let socket = json!({"origin": origin, "connection": "upgrade", "upgrade": "websocket"});
+        assert_eq!(status(etcd, "GET", "/v3/watch", socket).await, 403);
+    }
+    for addr in [etcd, &http] {
+        assert_eq!(status(addr, "GET", "/metrics", json!({"host": "page.example", "accept-language": "en"})).await, 403);
+        assert_eq!(status(addr, "GET", "/metrics", json!({"host": "localhost", "accept-language": "en"})).await, 200);
+        assert_eq!(status(addr, "GET", "/metrics", json!({"host": "node.example"})).await, 200);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

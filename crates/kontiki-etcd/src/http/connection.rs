@@ -53,8 +53,10 @@ impl Connection {
         caller.check_certificate(target != Target::Page).map_err(|why| (StatusCode::FORBIDDEN, why))?;
         let (status, why) = if caller.is_monitoring_only() && (target != Target::Page || request.uri().path() == "/version") {
             (StatusCode::NOT_FOUND, "this address serves only metrics and health checks; call an address of --etcd")
-        } else if is_from_foreign_page(request.headers(), host.tuning().origins.as_deref()) {
+        } else if is_from_foreign_page(request.headers(), &host.tuning().origins) {
             (StatusCode::FORBIDDEN, "the origin of this web page is not listed in --etcd-cors")
+        } else if request.uri().path() == "/metrics" && may_be_rebound(request, &host.tuning().origins) {
+            (StatusCode::FORBIDDEN, browser::REBOUND)
         } else if caller.has_certificate() && is_other_origin(request) {
             (StatusCode::FORBIDDEN, browser::OTHER_ORIGIN)
         } else if target == Target::Gateway && caller.is_barred_from_gateway() && host.has_auth() {
@@ -72,8 +74,19 @@ fn is_other_origin<B>(request: &Request<B>) -> bool {
     browser::is_other_origin(request.method() == Method::GET, None, header)
 }
 
-/// Returns whether the request comes from a web page whose origin is not among the allowed ones.
-fn is_from_foreign_page(headers: &HeaderMap, allowed: Option<&[String]>) -> bool {
-    let (Some(allowed), Some(origin)) = (allowed, headers.get(ORIGIN)) else { return false };
-    !allowed.iter().any(|one| one.as_bytes().eq_ignore_ascii_case(origin.as_bytes()))
+/// Returns whether the request comes from a web page whose origin is not among the allowed ones. Browsers name the origin of every
+/// POST and WebSocket, and the gateway answers nothing else. This port serves no page, so an origin that equals its own address is
+/// foreign too: it results from DNS rebinding.
+fn is_from_foreign_page(headers: &HeaderMap, allowed: &[String]) -> bool {
+    headers.get(ORIGIN).is_some_and(|origin| !is_listed(origin.as_bytes(), allowed))
+}
+
+fn may_be_rebound<B>(request: &Request<B>, allowed: &[String]) -> bool {
+    let header = |name: &'static str| request.headers().get(name).map(HeaderValue::as_bytes);
+    // A request that names its origin has been judged by that.
+    header("origin").is_none() && browser::may_be_rebound(header) && !is_listed(b"*", allowed)
+}
+
+fn is_listed(origin: &[u8], allowed: &[String]) -> bool {
+    allowed.iter().any(|one| one == "*" || one.as_bytes().eq_ignore_ascii_case(origin))
 }

@@ -86,7 +86,7 @@ pub struct EtcdOptions {
     pub(crate) txn_ops_max: usize,
     pub(crate) request_bytes_max: usize,
     pub(crate) kept_revisions: Option<u64>,
-    pub(crate) origins: Option<Vec<String>>,
+    pub(crate) origins: Vec<String>,
 }
 
 impl Default for EtcdOptions {
@@ -112,7 +112,7 @@ impl Default for EtcdOptions {
             txn_ops_max: PINNED_OPS_MAX,
             request_bytes_max: 1536 * 1024,
             kept_revisions: None,
-            origins: None,
+            origins: Vec::new(),
         }
     }
 }
@@ -200,12 +200,12 @@ impl EtcdOptions {
         Self { kept_revisions: (count > 0).then_some(count), ..self }
     }
 
-    /// Refuses the requests that a browser makes for a web page, unless the page has one of these origins, such as
-    /// `https://admin.example.com`. The origin `*` stands for all, which is the default, as in etcd.
+    /// Lets the web pages of these origins, such as `https://admin.example.com`, call the port from a browser. The origin `*`
+    /// stands for all. By default, no page may.
     #[must_use]
     pub fn allow_origins(self, origins: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let plain = origins.into_iter().map(|origin| origin.into().trim_end_matches('/').to_lowercase());
-        Self { origins: Some(plain.collect()), ..self }
+        Self { origins: plain.collect(), ..self }
     }
 
     /// Returns each `host:port` to listen on. The addresses for metrics come last.
@@ -262,7 +262,7 @@ impl EtcdOptions {
             "etcd.client_cert_auth is set, and the etcd port has no authorities; give them (--etcd-trusted-ca-file)".to_owned()
         } else if self.any_certificate && self.follows_etcd() {
             "etcd.any_certificate does not apply to an etcd port that is open or has its own certificate; leave it out".to_owned()
-        } else if let Some(origin) = self.origins.iter().flatten().find(|origin| *origin != "*" && !is_origin(origin)) {
+        } else if let Some(origin) = self.origins.iter().find(|origin| *origin != "*" && !is_origin(origin)) {
             format!("etcd.cors has {origin:?}; give a scheme and a host without a path, such as https://admin.example.com")
         } else if self.txn_ops_max == 0 {
             "etcd.max_txn_ops is 0, which allows no transaction; give 1 or more".to_owned()

@@ -130,6 +130,10 @@ async fn check_origin(ConnectInfo(origin): ConnectInfo<Origin>, request: Request
 }
 
 async fn metrics_text(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>, headers: HeaderMap) -> Response {
+    let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
+    if !is_encrypted && browser::may_be_rebound(|name| headers.get(name).map(http::HeaderValue::as_bytes)) {
+        return (StatusCode::FORBIDDEN, browser::REBOUND).into_response();
+    }
     let Some(this) = probes.node.get() else { return probes.starting(&origin).into_response() };
     if let Some(refusal) = probes.refusal(this, &origin, "/metrics", "metrics") {
         return refusal;
