@@ -38,8 +38,8 @@ pub(crate) struct Loaded {
 }
 
 impl Certificates {
-    /// Parses the PEM contents. Fails with `ErrorKind::Config` if a part cannot be parsed, or if the key does not belong to
-    /// the certificate.
+    /// Parses the PEM contents. Fails with `ErrorKind::Config` if a part cannot be parsed or holds a revocation list, or
+    /// if the key does not belong to the certificate.
     pub fn from_pem(pem: &Pem) -> Result<Self, Error> {
         load(pem).map(Self::of)
     }
@@ -90,6 +90,12 @@ impl PartialEq for Certificates {
 impl Eq for Certificates {}
 
 fn load(pem: &Pem) -> Result<Loaded, Error> {
+    if [&pem.certificate, &pem.key, &pem.authorities].into_iter().flatten().any(|text| text.contains("BEGIN X509 CRL")) {
+        return Err(config(
+            "revocation lists are not supported, so the certificates on this one would be accepted; remove their holders with \
+             `kontiki user remove` or `kontiki node remove`, and take the block X509 CRL out of the file",
+        ));
+    }
     let identity = match (pem.certificate.clone(), pem.key.clone()) {
         (Some(certificate), Some(key)) => Some(identity(&Issued { certificate, key })?),
         (Some(_), None) => return Err(config("a certificate is given without its private key; give both")),

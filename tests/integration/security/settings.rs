@@ -84,17 +84,30 @@ async fn a_node_that_starts_open_says_so_and_so_does_a_client_without_tls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_reports_a_revocation_list_and_a_caller_that_refuses_its_certificate() {
+async fn a_node_refuses_a_revocation_list_and_reports_a_caller_that_refuses_its_certificate() {
     let mut cluster = Cluster::prepare(1, Cuts::Even(1));
     let make = r"authority ca; authority other; issue n1 ca 99 $host; : > index
         printf '[ca]\ndefault_ca=own\n[own]\ndatabase=index\n' > config
-        openssl ca -gencrl -config config -cert ca.crt -keyfile ca.key -md sha256 -crldays 9 -out list; cat list >> ca.crt";
+        openssl ca -gencrl -config config -cert ca.crt -keyfile ca.key -md sha256 -crldays 9 -out list; cat ca.crt list > both.crt";
     shell(&cluster, make).await.expect_ok();
+    let server = format!(
+        "timeout 20 $PROGRAM server --data d --listen {} --node-names n1 --tls-cert n1.crt --tls-key n1.key",
+        free_addr()
+    );
+    let etcd = format!("--tls-ca ca.crt --etcd {} --etcd-cert-file n1.crt --etcd-key-file n1.key", free_addr());
+    for script in [
+        format!("{server} --tls-ca both.crt"),
+        format!("{server} {etcd} --etcd-trusted-ca-file both.crt"),
+        format!("ETCD_CLIENT_CRL_FILE=list {server} {etcd}"),
+        "kontiki --tls-ca both.crt get k".to_owned(),
+    ] {
+        shell(&cluster, &script).await.expect_failure(2, &["revocation lists are not supported"]);
+    }
+
     let folder = cluster.folder().to_owned();
     super::files::give_files(cluster.node(1), &folder, "n1");
     cluster.start_all();
     cluster.all_ready().await;
-    cluster.nodes()[0].says_often("holds a revocation list, which is not read", 1).await;
     shell(&cluster, "kontiki --tls-ca other.crt get k").await.expect_failure(6, &["has another key"]);
     cluster.nodes()[0].says_often("the caller has refused this node's certificate", 1).await;
 }

@@ -33,6 +33,8 @@ def read_credentials(tls: Tls | None, token: str | None) -> Credentials | None:
         if (tls.cert is None) != (tls.key is None):
             raise InvalidError("only one of cert and key is given; give both or neither")
         ca, key, cert = _read(tls.ca, "CERTIFICATE"), _read(tls.key, "PRIVATE KEY"), _read(tls.cert, "CERTIFICATE")
+        if any(b"BEGIN X509 CRL" in pem for pem in (ca, cert) if pem):
+            raise InvalidError("a revocation list would be ignored; take the block X509 CRL out of the file")
         node_name = tls.node_name
     if token is not None:
         if cert:

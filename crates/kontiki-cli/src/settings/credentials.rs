@@ -102,6 +102,14 @@ impl CredentialSources {
         if let Some((flag, _)) = own.files().next().filter(|_| own.certificate.is_none()) {
             return Err(Failure::config(format!("{flag} is given without --etcd-cert-file; give both")));
         }
+        // A node that replaces etcd may have inherited its environment.
+        let list = ["ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CRL_FILE"].into_iter().find(|name| variable(name).is_some());
+        if let Some(name) = list.filter(|_| args.etcd.is_some() || file.etcd.is_some()) {
+            return Err(Failure::config(format!(
+                "{name} is set, but revocation lists are not supported; remove the users of the revoked certificates, or trust a \
+                 new authority, and unset it"
+            )));
+        }
         Ok(own)
     }
 
@@ -171,23 +179,12 @@ impl CredentialSources {
         if pem == Pem::default() {
             return Ok(None);
         }
-        self.warn_of_revocation_lists(&pem);
         let certificates = Certificates::from_pem(&pem).map_err(|error| self.with_files(&error))?;
         // Reload only regular files, because a pipe can be read only once.
         if self.files().all(|(_, path)| path.is_file()) {
             tokio::spawn(self.clone().follow(certificates.clone(), pem));
         }
         Ok(Some(certificates))
-    }
-
-    fn warn_of_revocation_lists(&self, pem: &Pem) {
-        if pem.authorities.as_ref().is_some_and(|text| text.contains("-----BEGIN X509 CRL-----")) {
-            let [.., flag] = self.flags();
-            tracing::warn!(
-                "{flag} holds a revocation list, which is not read: the certificates on it are still accepted; remove their \
-                 holders with `kontiki user remove` or `kontiki node remove`"
-            );
-        }
     }
 
     fn flags(&self) -> [&'static str; 3] {
@@ -230,7 +227,6 @@ impl CredentialSources {
                     Ok(()) => tracing::info!("the certificate files have changed, and are read again"),
                     Err(failure) => tracing::warn!("the former certificates stay in use: {failure}"),
                 }
-                now.iter().for_each(|pem| self.warn_of_revocation_lists(pem));
                 handled = now.clone();
             }
             before = now;
