@@ -18,7 +18,7 @@ use self::history::histories;
 use crate::blocking::blocking;
 use crate::error::ErrorExt as _;
 use crate::format::chain::{Chain, LINKS_MAX, Stored};
-use crate::format::manifest::{Manifest, TOO_NEW};
+use crate::format::manifest::Manifest;
 use crate::format::{MANIFEST, PARTS, PROGRESS, WRITER, part};
 use crate::store::{Item, Location, is_refusal};
 use crate::summary::Summary;
@@ -29,8 +29,8 @@ pub(crate) const PROVEN: &str = "PROVEN";
 pub(crate) const DIFFERS: &str = "DIFFERS";
 /// The number of manifests that are read concurrently.
 const READ_AT_ONCE: usize = 16;
-/// The code with which S3 refuses to read an object that a lifecycle rule has moved to an archive.
-const ARCHIVED: &str = "InvalidObjectState";
+/// The folder at the top of a file system, which only root may read.
+const LOST_AND_FOUND: &str = "lost+found/";
 
 /// A backup that [`list`] has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,8 +93,6 @@ pub(crate) struct Found {
     pub has_writer: bool,
     pub is_proven: bool,
     pub differs: bool,
-    /// Whether the backup may be whole, but this caller cannot read its manifest: access is denied, or the format is too new.
-    pub is_denied: bool,
     /// When the manifest was written, by the store's clock, in ms since the Unix epoch.
     pub completed_ms: u64,
     /// Whether a part file was modified after the manifest was written. If so, the file is not the one that the backup verified.
@@ -113,11 +111,18 @@ pub(crate) fn chain_of(found: &[Found], at: usize) -> impl Iterator<Item = usize
 struct Files {
     items: HashMap<String, Item>,
     modified_ms: u64,
+    /// Whether this process may not see the parts.
+    is_denied: bool,
 }
 
 impl Files {
     fn add(&mut self, path: &str, item: &Item) {
         self.modified_ms = self.modified_ms.max(item.modified_ms);
+        if item.is_denied && item.name != LOST_AND_FOUND {
+            self.is_denied |= path.trim_end_matches('/') == PARTS;
+            // A closed folder may hold a backup. It then stands in for the manifest, which was the last to change it.
+            self.items.extend(path.is_empty().then(|| (MANIFEST.to_owned(), item.clone())));
+        }
         let is_part = path.split_once('/').is_some_and(|(folder, name)| folder == PARTS && part::is_file_name(name));
         if is_part || [MANIFEST, PROGRESS, WRITER, PROVEN, DIFFERS].contains(&path) {
             self.items.insert(path.to_owned(), item.clone());
@@ -151,11 +156,6 @@ fn problem_of(error: Error, dir: &Location) -> Result<String, Error> {
 /// Describes the backup in one folder, without checking its base.
 fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<Stored>, Error>>) -> Result<Found, Error> {
     let manifest = files.items.get(MANIFEST);
-    let is_denied = opened.as_ref().and_then(|opened| opened.as_ref().err()).is_some_and(|error| {
-        let is_withheld = is_refusal(error) && !error.message().contains(ARCHIVED) && files.items.contains_key(WRITER);
-        is_withheld || error.message().contains(TOO_NEW)
-    });
-
     let differs = files.items.contains_key(DIFFERS);
     let (backup, mut problem) = match opened {
         Some(Ok(backup)) => (Some(backup), differs.then(|| difference(&dir))),
@@ -169,6 +169,7 @@ fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<S
             Some(item) if item.bytes == part.bytes => {
                 is_modified |= manifest.is_some_and(|last| item.modified_ms > last.modified_ms)
             }
+            None if files.is_denied => problem = Some(format!("this user may not read {}", dir.join(PARTS))),
             _ => problem = Some(format!("the part {} is missing, or has another length than it was written with", part.file)),
         }
     }
@@ -184,7 +185,6 @@ fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<S
         has_writer: files.items.contains_key(WRITER),
         is_proven: files.items.contains_key(PROVEN),
         differs,
-        is_denied,
         completed_ms: manifest.map_or(0, |item| item.modified_ms),
         is_modified,
         modified_ms: files.modified_ms,

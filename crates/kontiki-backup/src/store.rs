@@ -26,6 +26,8 @@ pub(crate) struct Item {
     pub bytes: u64,
     /// When the item was written, according to the store's clock, in ms since the Unix epoch.
     pub modified_ms: u64,
+    /// Whether it is a folder whose contents this process may not see.
+    pub is_denied: bool,
 }
 
 /// A file that is being read, and its length.

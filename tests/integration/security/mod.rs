@@ -9,6 +9,7 @@
 //!   namespaces   what a team may do and see in other namespaces
 //!   explanations who learns why a call was slow
 //!   checks       who may compare the replicas
+//!   copies       who may read exports and backups
 //!   readmission  a removed node returns to a closed cluster
 //!   etcd         the etcd front end
 //!   passwords    etcd's passwords and roles; any certificate of an authority
@@ -20,6 +21,7 @@
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail as these do")]
 
 mod checks;
+mod copies;
 mod etcd;
 mod etcd_front;
 mod explanations;

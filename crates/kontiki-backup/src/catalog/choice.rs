@@ -94,7 +94,7 @@ impl Choice {
 
         all.iter_mut().for_each(|history| history.members.retain(|member| member.manifest.version > Version::ZERO));
         let history = self.history(&all)?;
-        let chosen = self.backup(history)?;
+        let chosen = self.backup(found, history)?;
         self.check_others(found, &chosen, wanted.history.is_some())?;
 
         let [at, now, time] = [self.moment.at_ms, self.moment.now_ms, chosen.time_ms].map(show_time);
@@ -127,7 +127,7 @@ impl Choice {
             if other.has_manifest && other.backup.is_none() {
                 // The name of a scheduled backup shows its cluster.
                 let is_rival = !has_history && other.name.contains("Z-full-") && !other.name.contains(&of_cluster);
-                if is_rival || (other.is_denied && (chosen.found.completed_ms..=at_ms).contains(&other.completed_ms)) {
+                if is_rival || (chosen.found.completed_ms..=at_ms).contains(&other.completed_ms) {
                     let what = if is_rival { "is a backup of another cluster" } else { "may be newer" };
                     return Err(bad_file(format!("{dir} {what}, and cannot be read ({why}); to pass over it, give --at {name}")));
                 }
@@ -170,8 +170,9 @@ impl Choice {
         Err(usage(format!("{held}; add the option of the one that you mean:{lines}")))
     }
 
-    /// Returns the newest whole backup of a history that is not dated after the requested time.
-    fn backup<'a>(&mut self, history: &History<'a>) -> Result<Member<'a>, Error> {
+    /// Returns the newest backup of a history that is not dated after the requested time. It passes over only those that are known
+    /// to differ from the cluster.
+    fn backup<'a>(&mut self, found: &[Found], history: &History<'a>) -> Result<Member<'a>, Error> {
         let members = &history.members;
         let location = &self.location;
         let at =
@@ -215,8 +216,14 @@ impl Choice {
         }
 
         let later = &members[at + 1..];
-        for Member { found, .. } in later.iter().filter(|member| member.time_ms <= self.moment.at_ms) {
-            self.notes.push(format!("{} is skipped: {}", found.dir, found.problem.as_deref().unwrap_or_default()));
+        for newer in later.iter().filter(|member| member.time_ms <= self.moment.at_ms) {
+            let dir = &newer.found.dir;
+            let why = newer.found.problem.as_deref().unwrap_or_default();
+            if !chain_of(found, newer.at).any(|link| found[link].differs) {
+                let name = name_of(&chosen);
+                return Err(bad_file(format!("{dir} is newer, and cannot be read ({why}); to pass over it, give --at {name}")));
+            }
+            self.notes.push(format!("{dir} is skipped: {why}"));
         }
 
         if let Some(next) = later.first().filter(|next| self.moment.is_ahead(next)) {

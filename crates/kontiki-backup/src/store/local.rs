@@ -4,7 +4,7 @@
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write as _};
 use std::ops::ControlFlow;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -22,6 +22,8 @@ const LEVELS: u32 = 3;
 /// The permissions of a new folder, before the umask takes some away.
 const USUAL_MODE: u32 = 0o777;
 const PRIVATE_MODE: u32 = 0o770;
+/// The permissions of a new file. Its folder may have existed, and be open to all.
+const FILE_MODE: u32 = 0o660;
 
 /// The local file system.
 pub(super) struct Local;
@@ -54,7 +56,7 @@ impl Store for Local {
 
     fn create(&self, path: &Path) -> Result<Box<dyn Sink>, Error> {
         let temporary = path.with_extension("new");
-        let file = File::create(&temporary).map_err(|error| failed("writing", temporary.display(), &error))?;
+        let file = create_private(&temporary).map_err(|error| failed("writing", temporary.display(), &error))?;
         Ok(Box::new(NewFile { file: BufWriter::with_capacity(BUFFER_BYTES, file), temporary, path: path.to_path_buf() }))
     }
 
@@ -94,7 +96,7 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
 fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ControlFlow::Continue(())),
-        // Skip unreadable subfolders, such as the `lost+found` of a volume.
+        // The item of this subfolder has said so.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && levels < LEVELS => return Ok(ControlFlow::Continue(())),
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
@@ -106,10 +108,10 @@ fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) ->
         let since_epoch = about.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let modified_ms = since_epoch.map_or(0, millis);
         let ends = if about.is_file() {
-            visit(Item { name, bytes: about.len(), modified_ms }).is_break()
+            visit(Item { name, bytes: about.len(), modified_ms, is_denied: false }).is_break()
         } else if about.is_dir() && levels > 1 && !path.is_symlink() {
             let name = name + "/";
-            visit(Item { name: name.clone(), bytes: 0, modified_ms }).is_break()
+            visit(Item { name: name.clone(), bytes: 0, modified_ms, is_denied: is_denied(&path) }).is_break()
                 || walk(&path, &name, levels - 1, visit)?.is_break()
         } else {
             false
@@ -120,6 +122,11 @@ fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) ->
     }
 
     Ok(ControlFlow::Continue(()))
+}
+
+/// Returns whether this process may not list a folder, or not enter it.
+fn is_denied(folder: &Path) -> bool {
+    fs::read_dir(folder.join(".")).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 struct NewFile {
@@ -140,8 +147,12 @@ impl Sink for NewFile {
     }
 }
 
+fn create_private(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(path)
+}
+
 fn write_durably(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    let written = File::create(path).and_then(|mut file| {
+    let written = create_private(path).and_then(|mut file| {
         file.write_all(bytes)?;
         file.sync_all()
     });

@@ -238,7 +238,7 @@ impl Store for Objects {
                 let name = key.strip_prefix(prefix.as_str()).unwrap_or_default().trim_start_matches('/').to_owned();
                 let modified_ms = u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0);
                 // An object that has the folder's own name is only a folder marker, so it is skipped.
-                if !name.is_empty() && visit(Item { name, bytes: object.size, modified_ms }).is_break() {
+                if !name.is_empty() && visit(Item { name, bytes: object.size, modified_ms, is_denied: false }).is_break() {
                     return Ok(());
                 }
             }

@@ -35,7 +35,7 @@ async fn chosen(from: &Location, at_ms: Option<u64>) -> Result<(String, String),
 }
 
 #[tokio::test]
-async fn the_newest_whole_backup_at_or_before_the_time_is_chosen_and_named() {
+async fn the_newest_backup_at_or_before_the_time_is_chosen_and_named() {
     let folder = tempfile::tempdir().expect("a folder");
     for root in [Location::directory(folder.path()), Bucket::default().sound().join("nightly")] {
         two_chains(&root).await;
@@ -50,9 +50,11 @@ async fn the_newest_whole_backup_at_or_before_the_time_is_chosen_and_named() {
 
         remove(root.join("b/parts/000001")).await;
         remove(root.join("e/MANIFEST")).await;
-        let (names, notes) = chosen(&root, Some(3500)).await.expect("found");
-        assert_eq!(names, "a");
-        assert!(notes.contains("/c is skipped: it depends on") && notes.contains("/a, from 1970-01-01T00:00:01.000Z"), "{notes}");
+        let error = chosen(&root, Some(3500)).await.expect_err("b is damaged");
+        assert!(error.message().contains("/b is newer, and cannot be read") && error.message().ends_with("--at a/"), "{error}");
+        assert_eq!(chosen(&root, None).await.expect("e is unfinished").0, "d");
+        let (names, notes) = chosen(&root, Some(1500)).await.expect("found");
+        assert!(names == "a" && notes.contains("/a, from 1970-01-01T00:00:01.000Z"), "{notes}");
         let listed = list(&root).await.expect("listed");
         assert_eq!(listed.iter().map(|one| one.problem.is_none()).collect::<Vec<_>>(), [true, false, false, true, false]);
         assert_eq!((&listed[4].location, &listed[4].summary), (&root.join("e"), &None));
@@ -141,11 +143,13 @@ async fn a_location_without_backups_and_a_url_as_a_path_are_named() {
 }
 
 #[tokio::test]
-async fn an_archived_backup_is_skipped_but_a_failed_request_is_an_error() {
+async fn an_archived_backup_is_skipped_only_if_it_is_older_and_a_failed_request_is_an_error() {
     let bucket = Bucket::default();
     two_chains(&bucket.sound()).await;
     let root = |fate: Fate| bucket.client(move |_, request| if request == "get d/MANIFEST" { fate } else { Fate::Succeeds }).0;
-    let (names, notes) = chosen(&root(Fate::Archived), None).await.expect("found");
+    let error = chosen(&root(Fate::Archived), None).await.expect_err("the newest chain cannot be read");
+    assert!(error.message().ends_with("give --at c/"), "{error}");
+    let (names, notes) = chosen(&root(Fate::Archived), Some(3000)).await.expect("found");
     assert_eq!(names, "abc");
     assert!(notes.contains("/d is skipped") && notes.contains("InvalidObjectState"), "{notes}");
     assert_eq!(chosen(&root(Fate::Fails), None).await.expect_err("it may be whole").kind(), ErrorKind::Storage);

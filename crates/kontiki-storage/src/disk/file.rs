@@ -5,7 +5,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,6 +16,8 @@ use super::{Disk, DiskFile};
 /// The permissions of a new directory, before the umask takes some away.
 const USUAL_MODE: u32 = 0o777;
 const PRIVATE_MODE: u32 = 0o770;
+/// The permissions of a new file. Its directory may have existed, and be open to all.
+const FILE_MODE: u32 = 0o660;
 
 /// Creates a directory and any missing parents, and makes their directory entries durable. Otherwise a power failure could
 /// lose them together with their contents.
@@ -135,7 +137,8 @@ impl FileDisk {
 
 impl Disk for FileDisk {
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(true).create(create).truncate(false).open(self.dir.join(name))?;
+        let file =
+            OpenOptions::new().read(true).write(true).create(create).truncate(false).mode(FILE_MODE).open(self.dir.join(name))?;
         Ok(Arc::new(OpenFile(file)))
     }
 
