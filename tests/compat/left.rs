@@ -233,7 +233,13 @@ pub(crate) async fn has_ends(client: &Client, is_copy: bool) {
         expected.extend(status.keys.into_iter().map(|key| (key, Lifetime::Leased(lease.id))));
     }
     expected.sort_by(|a: &(Bytes, _), b| a.0.cmp(&b.0));
-    assert_eq!(client.lifetimes("", "", version).await.expect("lifetimes"), expected);
+    // A copy has the time that was left.
+    let in_days = |lifetime| match lifetime {
+        Lifetime::Timed { ttl_ms } => Lifetime::Timed { ttl_ms: ttl_ms.next_multiple_of(if is_copy { 86_400_000 } else { 1 }) },
+        leased @ Lifetime::Leased(_) => leased,
+    };
+    let found = client.lifetimes("", "", version).await.expect("lifetimes");
+    assert_eq!(found.into_iter().map(|row| (row.key, in_days(row.lifetime))).collect::<Vec<_>>(), expected);
 }
 
 /// Creates a namespace that is then deleted, and one with an alias, quotas, a key and a user. Needs cluster level 8.

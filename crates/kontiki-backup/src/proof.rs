@@ -48,7 +48,7 @@ pub struct Compared {
 pub(crate) enum Depth {
     /// The version of each row, so that no value is transferred. Pinned (etcd-compatible) namespaces are left out.
     Versions,
-    /// The value and the TTL of each row.
+    /// The value of each row, and that the time that it has left is part of its TTL.
     Values,
 }
 
@@ -71,7 +71,9 @@ impl Tally {
     fn count(&mut self, saved: Option<&Entry>, live: Option<&Entry>, page: &Page, depth: Depth) {
         let is_equal = |saved: &Entry, live: &Entry| match depth {
             Depth::Versions => saved.version == live.version,
-            Depth::Values => saved.value == live.value && saved.ttl_ms == live.ttl_ms,
+            Depth::Values => {
+                saved.value == live.value && saved.ttl_ms.is_some() == live.ttl_ms.is_some() && saved.ttl_ms <= live.ttl_ms
+            }
         };
         let (count, differs) = match (saved, live) {
             (Some(saved), Some(live)) if is_equal(saved, live) => (&mut self.equal, false),

@@ -103,8 +103,32 @@ pub enum Ttl {
     Leased(LeaseId),
 }
 
+/// A key that has a TTL or a lease at some version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Expiring {
+    /// The user key.
+    pub key: Bytes,
+    /// The expiry with which the key was written.
+    pub lifetime: Lifetime,
+    /// How much of the TTL was left when the replica answered, if the replica could tell.
+    pub left_ms: Option<u64>,
+}
+
+impl Expiring {
+    /// Returns the expiry for a copy of the key as it was `ago_ms` before the replica answered: a valid TTL that is no shorter
+    /// than the time that was left then.
+    pub fn remaining(&self, ago_ms: u64) -> Lifetime {
+        match (self.lifetime, self.left_ms) {
+            (Lifetime::Timed { ttl_ms }, Some(left_ms)) => {
+                Lifetime::Timed { ttl_ms: left_ms.saturating_add(ago_ms).min(ttl_ms).max(crate::limits::TTL_MS_MIN) }
+            }
+            (lifetime, _) => lifetime,
+        }
+    }
+}
+
 /// One page of the keys that have a TTL or a lease, in key order, and the key at which the next page starts.
-pub type Lifetimes = (Vec<(Bytes, Lifetime)>, Option<Bytes>);
+pub type Lifetimes = (Vec<Expiring>, Option<Bytes>);
 
 /// A caller's reference to a lease. The home key routes the call and determines which permissions apply.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -86,6 +86,10 @@ impl Level {
     pub const LOGINS: Self = Self(16);
     /// Higher limits on the operations and conditions of one write, and `Command::Raised`.
     pub const WRITE_LIMITS: Self = Self(17);
+    /// The authority of a token's key, in its user's record, in the file `ACCESS` and in backups.
+    pub const TOKEN_AUTHORITIES: Self = Self(18);
+    /// Backups that hold the time that a key has left. Older programs take it for a difference from the key's full TTL.
+    pub const REMAINING_TTLS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 }

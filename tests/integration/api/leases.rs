@@ -26,7 +26,8 @@ impl Case {
     /// Scans at a version, and returns the TTL or lease of the expiring rows at that version.
     async fn lifetimes(&self, version: kontiki::Version) -> Vec<(Bytes, Lifetime)> {
         self.rows(self.starting("").level(ReadLevel::Snapshot(version))).await;
-        self.client.lifetimes(self.prefix, self.key("~"), version).await.expect("lifetimes")
+        let rows = self.client.lifetimes(self.prefix, self.key("~"), version).await.expect("lifetimes");
+        rows.into_iter().map(|row| (row.key, row.lifetime)).collect()
     }
 
     async fn write(&self, batch: WriteBatch) -> kontiki::Version {
@@ -56,6 +57,9 @@ async fn timed_keys(case: &Case) {
 
     let long = |name| (Bytes::from(case.key(name)), Lifetime::Timed { ttl_ms: 600_000 });
     assert_eq!(case.lifetimes(first).await, ["a/kept", "k/later", "q/ends"].map(long));
+    // `q/ends` has expired since. The deadline of `a/kept` has given way to that of a shorter TTL, which must not count.
+    let left = case.client.lifetimes(case.prefix, case.key("~"), first).await.expect("lifetimes");
+    assert!(left[0].left_ms.is_none() && left[1].left_ms > Some(500_000) && left[2].left_ms == Some(0), "{left:?}");
     assert_eq!(case.lifetimes(case.client.snapshot_version().await.expect("a version")).await, [long("k/later")]);
 }
 

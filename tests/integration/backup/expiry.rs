@@ -1,9 +1,9 @@
-//! A copy of a store never makes an expiring key permanent. Keys with a TTL keep their TTL, and leased keys are left out.
+//! A copy of a store never makes an expiring key permanent. Keys keep the time that they had left, and leased keys are left out.
 
 use std::path::Path;
 use std::time::Duration;
 
-use kontiki::{Bytes, Client, Lifetime, NamespaceId, Node, ReadLevel, WriteBatch, key};
+use kontiki::{Bytes, Client, Lifetime, NamespaceId, Node, ReadLevel, Ttl, WriteBatch, key};
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::{convert, v1};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
@@ -27,9 +27,9 @@ async fn rows(client: &Client) -> Vec<String> {
     let version = client.snapshot_version().await.expect("a version");
     let ends = client.lifetimes("", "", version).await.expect("lifetimes");
     let told = |(key, value): (Bytes, Bytes)| {
-        let end = match ends.iter().find(|(ending, _)| *ending == key) {
-            Some((_, Lifetime::Timed { ttl_ms })) => format!(" for {}h", ttl_ms / 3_600_000),
-            Some((_, Lifetime::Leased(_))) => " leased".to_owned(),
+        let end = match ends.iter().find(|row| row.key == key).map(|row| row.lifetime) {
+            Some(Lifetime::Timed { ttl_ms }) => format!(" for {}h", ttl_ms.div_ceil(3_600_000)),
+            Some(Lifetime::Leased(_)) => " leased".to_owned(),
             None => String::new(),
         };
         format!("{}={}{end}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
@@ -78,6 +78,65 @@ async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
     node.stop().await;
 }
 
+/// The time that the key `k` has left, in ms.
+async fn left_ms(client: &Client) -> u64 {
+    match client.ttl("k").await.expect("a TTL") {
+        Some(Ttl::Remaining(left)) => left.as_millis() as u64,
+        other => panic!("the TTL is {other:?}"),
+    }
+}
+
+/// Waits until the key `k` has used up three more seconds, and returns the time that it then has left.
+async fn aged(client: &Client) -> u64 {
+    let until_ms = left_ms(client).await - 3000;
+    while left_ms(client).await > until_ms {
+        sleep(Duration::from_millis(100)).await;
+    }
+    until_ms
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_copy_has_the_time_that_was_left() {
+    /// How much later than the original a copy may expire.
+    const SLACK_MS: u64 = 1500;
+
+    let mut cluster = Cluster::start(1, Cuts::Even(1)).await;
+    let client = cluster.client().await.with_timeout(DEADLINE);
+    let addrs = cluster.addrs();
+    let folder = tempfile::tempdir().expect("a folder");
+    let at = |name: &str| text(&folder.path().join(name));
+    let since = std::time::Instant::now();
+    client.write(WriteBatch::new().put_for(HOUR, "k", "v")).await.expect("written");
+    let had_first = aged(&client).await;
+    program::run_at(&addrs, &["backup", "--to", &at("full")]).await.expect_ok();
+    let had_later = aged(&client).await;
+    program::run_at(&addrs, &["backup", "--to", &at("next"), "--base", &at("full")]).await.expect_ok();
+    program::run_at(&addrs, &["backup", "verify", &at("next"), "--compare"]).await.expect_ok();
+    program::run_at(&addrs, &["export", &at("rows")]).await.expect_ok();
+    cluster.node(1).stop().await;
+
+    let allowed = |had_ms| 3_600_000 - since.elapsed().as_millis() as u64..had_ms + SLACK_MS;
+    let exported: serde_json::Value = serde_json::from_slice(&std::fs::read(at("rows")).expect("readable")).expect("one row");
+    assert!(allowed(had_later).contains(&exported["ttl_ms"].as_u64().expect("a TTL")), "{exported}");
+
+    let source = text(cluster.node(1).data());
+    for (had_ms, [command, from, option]) in [
+        (had_first, ["restore", &at("full"), "--data"]),
+        (had_later, ["restore", &at("next"), "--data"]),
+        (had_later, ["recover", &source, "--to"]),
+    ] {
+        let data = format!("{from}-copy");
+        let force = (command == "recover").then_some("--force");
+        program::run([command, "--from", from, option, &data].into_iter().chain(force)).await.expect_ok();
+        let node = Node::builder(&data).start().await.expect("it opens");
+        let client = node.client().with_timeout(DEADLINE);
+        let rows = client.lifetimes("", "", client.snapshot_version().await.expect("a version")).await.expect("lifetimes");
+        let is_right = matches!(rows[0].lifetime, Lifetime::Timed { ttl_ms } if allowed(had_ms).contains(&ttl_ms));
+        assert!(is_right, "{from} had {had_ms} ms left: {rows:?}");
+        node.stop().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stale_export_knows_the_ends_without_a_majority() {
     let mut cluster = Cluster::start(3, Cuts::Even(1)).await;
@@ -105,5 +164,6 @@ async fn a_stale_export_knows_the_ends_without_a_majority() {
     program::run_at(&left, &export).await.expect_ok();
     cluster.kill_together(&[2]).await;
     let exported = program::run_at(&left, &export).await.expect_ok();
-    assert!(exported.contains(r#""ttl_ms":3600000"#), "{exported}");
+    let row: serde_json::Value = serde_json::from_str(&exported).expect("one row");
+    assert!(row["ttl_ms"].as_u64().is_some_and(|ttl_ms| (3_000_000..=3_600_000).contains(&ttl_ms)), "{exported}");
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::contents;
 use super::lineage::{self, Lineage};
 use super::page::{Page, Pages};
-use super::pages::pages;
+use super::pages::{Age, pages};
 use crate::blocking::blocking;
 use crate::error::{ErrorExt as _, bad_file, cancelled, usage};
 use crate::format::PARTS;
@@ -138,7 +138,8 @@ impl Job {
 
     async fn copy(&self, progress: Progress) -> Result<Manifest, Error> {
         let Some(from) = progress.next() else { return Ok(progress.manifest) };
-        let pages = pages(&self.client, &progress.manifest, self.base.as_ref(), from, self.reporter.clone());
+        let age = Age::of(&self.client, &progress.manifest).await?;
+        let pages = pages(&self.client, &progress.manifest, age, self.base.as_ref(), from, self.reporter.clone());
         let (sender, receiver) = mpsc::channel(PAGES_WAITING_MAX);
         let folder = self.target.dir.join(PARTS);
         let part_bytes = self.part_bytes;

@@ -9,7 +9,7 @@ use kontiki_client::{ChangesOptions, Client, ScanOptions};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{Namespace, Selection};
 use kontiki_types::pinned::{Call, Freshness, Op, Query, Range, Refusal, Revision};
-use kontiki_types::{Change, Error, ErrorKind, KeyRange, NamespaceId, ReadLevel, Row, Version, key};
+use kontiki_types::{Change, Error, ErrorKind, KeyRange, Level, NamespaceId, ReadLevel, Row, Version, key};
 use tokio::time::Instant;
 
 use super::page::{Page, Pages};
@@ -18,7 +18,7 @@ use crate::format::chain::Stored;
 use crate::format::manifest::Manifest;
 use crate::format::part::Entry;
 use crate::format::row::{SavedRow, lifetimes};
-use crate::report::Reporter;
+use crate::report::{Reporter, millis};
 
 /// A prefetched request that has been left unattended for this long may time out although the cluster is healthy.
 const UNATTENDED: Duration = Duration::from_millis(500);
@@ -28,8 +28,37 @@ pub(crate) fn replaced_name(id: NamespaceId) -> String {
     format!("replaced-{id}")
 }
 
+/// The time since a backup's snapshot. A replica reports the time that a key has left now, so this is added to it.
+#[derive(Clone, Copy)]
+pub(super) struct Age {
+    measured_at: Instant,
+    ms: u64,
+}
+
+impl Age {
+    /// Measures the age by the cluster's clock. Returns `None` while the backup must hold full TTLs.
+    pub(super) async fn of(client: &Client, manifest: &Manifest) -> Result<Option<Self>, Error> {
+        if client.map().level < Level::REMAINING_TTLS {
+            return Ok(None);
+        }
+        let measured_at = Instant::now();
+        Ok(Some(Self { measured_at, ms: client.users().await?.now_ms.saturating_sub(manifest.time_ms()) }))
+    }
+
+    fn now_ms(self) -> u64 {
+        self.ms.saturating_add(millis(self.measured_at.elapsed()))
+    }
+}
+
 /// Streams the pages starting at the key `from`. A namespace that `base` lacks is read in full.
-pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stored>>, from: Bytes, reporter: Reporter) -> Pages {
+pub(super) fn pages(
+    client: &Client,
+    manifest: &Manifest,
+    age: Option<Age>,
+    base: Option<&Arc<Stored>>,
+    from: Bytes,
+    reporter: Reporter,
+) -> Pages {
     let version = manifest.version;
     let after = manifest.after();
     let is_internal = manifest.has_internal_keys();
@@ -80,7 +109,7 @@ pub(super) fn pages(client: &Client, manifest: &Manifest, base: Option<&Arc<Stor
         let read = match (pinned.get(&id), compared) {
             (Some(revision), Some(compared)) => compared.changes(of_pinned(client, start, *revision)),
             (Some(revision), None) => of_pinned(client, start, *revision),
-            (None, _) => outlasting_pauses(start, Box::new(move |from| of_namespace(client.clone(), from, after, version))),
+            (None, _) => outlasting_pauses(start, Box::new(move |from| of_namespace(client.clone(), from, after, version, age))),
         };
         read.scan(false, until_error).map(page)
     };
@@ -166,7 +195,7 @@ fn outlasting_pauses(from: Bytes, open: Box<dyn Fn(Bytes) -> Pages + Send>) -> P
 }
 
 /// Streams all rows at `version`, or only the changes since `after`. Keys have no namespace prefix.
-fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Version) -> Pages {
+fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Version, age: Option<Age>) -> Pages {
     let read = if let Some(after) = after {
         let changes = client.changes(ChangesOptions::after(after).at(version).range(from, ""));
         changes.map_ok(|page| (page.changes, page.resume)).boxed()
@@ -180,9 +209,11 @@ fn of_namespace(client: Client, from: Bytes, after: Option<Version>, version: Ve
         let client = client.clone();
         async move {
             let ends = lifetimes(&client, changes.iter().map(|change| change.key.clone()).collect(), version).await?;
-            let entry = |Change { key, value, version }| match ends.get(&key) {
+            let age_ms = age.map(Age::now_ms);
+            let lifetime = |key: &Bytes| ends.get(key).map(|row| age_ms.map_or(row.lifetime, |age_ms| row.remaining(age_ms)));
+            let entry = |Change { key, value, version }| match lifetime(&key) {
                 None => Some(Entry { key, value, version, ttl_ms: None }),
-                Some(Lifetime::Timed { ttl_ms }) => Some(Entry { key, value, version, ttl_ms: Some(*ttl_ms) }),
+                Some(Lifetime::Timed { ttl_ms }) => Some(Entry { key, value, version, ttl_ms: Some(ttl_ms) }),
                 // Keys attached to a lease are not backed up. An incremental backup records them as deleted, so that a restore
                 // does not bring back an older value from the base backup.
                 Some(Lifetime::Leased(_)) => after.map(|_| Entry { key, value: None, version, ttl_ms: None }),

@@ -10,7 +10,7 @@ use kontiki_types::Error;
 
 use super::contents;
 use super::page::Pages;
-use super::pages::pages;
+use super::pages::{Age, pages};
 use crate::blocking::blocking;
 use crate::error::internal;
 use crate::format::snapshot::SnapshotWriter;
@@ -32,7 +32,8 @@ async fn begin(client: Client, namespace: String) -> Result<(SnapshotWriter, Pag
     let manifest = contents::manifest(&client, Some(&namespace), cluster, None, &reporter).await?;
     // Unlike other backups of one namespace, a snapshot represents the whole store, as in etcd, so it includes the users.
     let manifest = contents::with_rules(manifest, &client, &reporter).await?;
-    let pages = pages(&client, &manifest, None, Bytes::new(), reporter);
+    let age = Age::of(&client, &manifest).await?;
+    let pages = pages(&client, &manifest, age, None, Bytes::new(), reporter);
     Ok((SnapshotWriter::new(manifest)?, pages))
 }
 

@@ -8,6 +8,7 @@ use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::path::Path;
 
+use kontiki_types::limits::TTL_MS_MIN;
 use kontiki_types::{Error, NamespaceId, key};
 
 use super::chain::{Chain, RANGE_BYTES};
@@ -25,7 +26,8 @@ pub(super) type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Error>> + 'a>
 
 /// Iterates in key order over the rows of `namespaces`, as of the newest backup. Yields the newest entry of each key, unless that
 /// entry is a deletion. If a backup lacks a namespace, all older backups are ignored for that namespace, because the first later
-/// backup that includes the namespace has a full copy.
+/// backup that includes the namespace has a full copy. A TTL from an older backup is shortened by the time between that backup
+/// and the newest.
 ///
 /// Temporary files are created in `scratch`, or else in the system's temporary folder. Reading fails once `is_wanted` returns
 /// `false`.
@@ -51,12 +53,14 @@ pub(crate) fn merged<'a>(
         namespaces = &namespaces & &backup.manifest.namespace_ids();
         let manifest = &backup.manifest;
         let selected = namespaces.clone();
+        let age_ms = chain.newest().manifest.time_ms().saturating_sub(manifest.time_ms());
         let entries = backup.entries(if manifest.base.is_none() { RANGE_BYTES } else { shared_range_bytes });
         sources.push(Box::new(entries.filter_map(move |entry| match entry {
             Ok(_) if !is_wanted() => Some(Err(cancelled())),
             Ok(entry) => {
                 let key = manifest.internal(entry.key);
-                selected.contains(&key::namespace_of(&key)).then_some(Ok(Entry { key, ..entry }))
+                let ttl_ms = entry.ttl_ms.map(|ttl_ms| ttl_ms.saturating_sub(age_ms).max(TTL_MS_MIN));
+                selected.contains(&key::namespace_of(&key)).then_some(Ok(Entry { key, ttl_ms, ..entry }))
             }
             Err(error) => Some(Err(error)),
         })));

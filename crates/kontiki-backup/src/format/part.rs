@@ -49,7 +49,7 @@ pub(crate) struct Entry {
     pub value: Option<Bytes>,
     /// The version at which the key was written or removed.
     pub version: Version,
-    /// The TTL that the value was written with, or `None` if it never expires.
+    /// The time that the value had left at the backup's time, or `None` if it never expires.
     pub ttl_ms: Option<u64>,
 }
 

@@ -1,13 +1,13 @@
-//! How backups, exports and recoveries treat keys that expire. A key with a TTL keeps its TTL, which restarts when the key is
-//! written to the new store. A key attached to a lease is left out, because the lease's holder is unknown to the new store and
-//! would never release it.
+//! How backups, exports and recoveries treat keys that expire. A key with a TTL keeps the time that it had left, which runs again
+//! once the key is written to the new store. A key attached to a lease is left out, because the lease's holder is unknown to the
+//! new store and would never release it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use kontiki_client::{Client, WriteBatch};
-use kontiki_types::lease::Lifetime;
+use kontiki_types::lease::{Expiring, Lifetime};
 use kontiki_types::pinned::{NO_LEASE, Pair, Revision};
 use kontiki_types::{Error, NamespaceId, Version, key};
 
@@ -25,7 +25,7 @@ pub struct SavedRow {
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
-    /// The TTL that the key was written with, or `None` if it never expires.
+    /// The time that the key has left, or `None` if it never expires.
     pub ttl_ms: Option<u64>,
 }
 
@@ -72,7 +72,12 @@ impl SavedRow {
 
 /// Returns the TTL or lease, as of `version`, of every expiring key in the range that `keys` spans, both ends included. `keys`
 /// must be sorted in ascending order, and must have been read at `version`.
-pub async fn lifetimes(client: &Client, keys: Vec<Bytes>, version: Version) -> Result<BTreeMap<Bytes, Lifetime>, Error> {
+pub async fn lifetimes(client: &Client, keys: Vec<Bytes>, version: Version) -> Result<BTreeMap<Bytes, Expiring>, Error> {
     let Some((first, last)) = keys.first().zip(keys.last()) else { return Ok(BTreeMap::new()) };
-    Ok(client.lifetimes(first.clone(), key::successor(last), version).await?.into_iter().collect())
+    Ok(client
+        .lifetimes(first.clone(), key::successor(last), version)
+        .await?
+        .into_iter()
+        .map(|row| (row.key.clone(), row))
+        .collect())
 }

@@ -54,7 +54,7 @@ impl Reader {
             let keys = page.rows.iter().map(|row| row.key.clone()).collect();
             let mut lifetimes = lifetimes(&self.client, keys, version).await?;
             let entry = |Row { key, value, version }| {
-                let lifetime = lifetimes.remove(&key);
+                let lifetime = lifetimes.remove(&key).map(|row| row.lifetime);
                 Some(self.entry(SavedRow::of(key, value, lifetime)?, version))
             };
             let entries = page.rows.into_iter().filter_map(entry).collect();

@@ -12,8 +12,8 @@ use crate::values::{amounts, times};
     subcommand_negates_reqs = true,
     after_help = "\
 Run the same command again to resume an interrupted backup in a local directory. A directory is a complete backup once it holds the file MANIFEST. \
-Keep the base of an incremental backup: restoring needs it. Keys attached to a lease are left out; a TTL restarts at the \
-restore."
+Keep the base of an incremental backup: restoring needs it. Keys attached to a lease are left out; a key with a TTL keeps the \
+time that it had left."
 )]
 pub struct BackupArgs {
     /// Directory to write to: new, empty, or that of an interrupted backup; or s3://BUCKET/PREFIX, with the usual AWS_ variables

@@ -574,12 +574,25 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
 
 fn export(args: ExportArgs, encoding: Encoding) -> Result<Task, Failure> {
     let mut span = span(&args.range, encoding)?;
-    if let Some(typed) = &args.after {
-        span.start = key::successor(&key_of(typed, encoding)?).max(span.start);
+    let after = args.after.map(|typed| (typed, encoding)).or(args.after_hex.map(|typed| (typed, Encoding::Hex)));
+    if let Some((typed, its_encoding)) = &after {
+        let key = key_of(typed, *its_encoding)?;
+        if key < span.start || (!span.end.is_empty() && key >= span.end) {
+            return Err(Failure::usage(format!(
+                "the key `{typed}` to resume after is outside the range; give the range and the --encoding of the first run"
+            )));
+        }
+        span.start = key::successor(&key);
     }
     let target = match args.file {
         None => Target::Stdout,
         Some(file) if file == Path::new("-") => Target::Stdout,
+        Some(file) if args.append && after.is_some() && !file.exists() => {
+            let file = file.display();
+            return Err(Failure::usage(format!(
+                "there is no file {file} to resume; give the file of the first run, or omit --append"
+            )));
+        }
         Some(file) if args.append => Target::Append(file),
         Some(file) => Target::New(file),
     };

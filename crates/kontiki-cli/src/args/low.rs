@@ -400,8 +400,8 @@ pub struct ImportArgs {
 /// Arguments of `export`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-An interrupted export prints the key to resume after: run it again with that --after KEY, and --append for a file. The rest \
-then comes from a newer snapshot. Keys attached to a lease are left out; those with a TTL get the field ttl_ms.")]
+An interrupted export prints the command that resumes it. The rest then comes from a newer snapshot. Keys attached to a lease \
+are left out; those with a TTL get the field ttl_ms, the time that they have left. Only its owner may read a new file.")]
 pub struct ExportArgs {
     /// The file to write; standard output if not given, or -
     #[arg(value_parser = paths::parser())]
@@ -409,8 +409,11 @@ pub struct ExportArgs {
     #[command(flatten)]
     pub range: RangeArgs,
     /// Resume after this key, the last one written; in the encoding of --encoding
-    #[arg(long, value_name = "KEY", conflicts_with = "start")]
+    #[arg(long, value_name = "KEY", overrides_with_all = ["after", "after_hex"])]
     pub after: Option<String>,
+    /// Like --after, in hexadecimal whatever --encoding says
+    #[arg(long, value_name = "KEY", overrides_with_all = ["after", "after_hex"])]
+    pub after_hex: Option<String>,
     /// Append to an existing file instead of refusing it
     #[arg(long, requires = "file")]
     pub append: bool,

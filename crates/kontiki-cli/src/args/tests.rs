@@ -56,7 +56,6 @@ fn what_excludes_each_other_is_refused() {
         "delete --all k",
         "delete --all=maybe",
         "scan --prefix p --start s",
-        "export --after a --start s",
         "export --append",
         "import f --concurrency 0",
         "import --state= f",

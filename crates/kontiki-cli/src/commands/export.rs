@@ -1,7 +1,8 @@
-//! `export`: writes rows as JSON Lines, in key order, at one version. An interrupted export prints the key to resume
-//! after.
+//! `export`: writes rows as JSON Lines, in key order, at one version. An interrupted export prints the command that
+//! resumes it.
 
 use std::io::IsTerminal as _;
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -20,6 +21,9 @@ use crate::signals::Signals;
 use crate::text::for_shell;
 use crate::values::show_rows;
 
+/// The permissions of a new file: only its owner may read it.
+const FILE_MODE: u32 = 0o600;
+
 /// The destination of the rows, with a record of what has been written.
 struct Sink {
     writer: BufWriter<Box<dyn AsyncWrite + Send + Unpin>>,
@@ -35,7 +39,7 @@ impl Sink {
         let options = |path: &std::path::Path, append: bool| {
             let mut options = tokio::fs::OpenOptions::new();
             let path = path.to_path_buf();
-            options.append(append).write(true).create_new(!append).create(append);
+            options.append(append).write(true).create_new(!append).create(append).mode(FILE_MODE);
             async move { (options.open(&path).await, path) }
         };
         let (opened, path) = match target {
@@ -92,7 +96,7 @@ impl Sink {
     }
 
     /// Adds advice to the failure that ended the export.
-    fn advised(&self, failure: Failure, encoding: Encoding) -> Failure {
+    fn advised(&self, failure: Failure, invocation: &Invocation<'_>) -> Failure {
         // Do not advise resuming. The name may now refer to a replacement namespace, whose rows would be appended to this one's.
         if failure.kind == ErrorKind::NoNamespace.name() && self.last.is_some() {
             return failure
@@ -102,16 +106,52 @@ impl Sink {
         if failure.message.contains(Fault::DAMAGE_ADVICE) {
             return failure.with_advice(format!("the export is incomplete, with {}", show_rows(self.rows)));
         }
-        failure.with_advice(self.advice(encoding))
+        failure.with_advice(self.advice(invocation))
     }
 
     /// Returns advice on how to resume after the last written row.
-    fn advice(&self, encoding: Encoding) -> String {
+    fn advice(&self, invocation: &Invocation<'_>) -> String {
         let Some(last) = &self.last else { return "no row was written".to_owned() };
-        let (encoding, typed) = encoding.to_type(last);
-        let encoding = if encoding == Encoding::Text { String::new() } else { format!(" --encoding {}", encoding.name()) };
-        let file = if self.stdout { String::new() } else { " --append".to_owned() };
-        format!("{} written: to resume, add{encoding} --after={}{file}", show_rows(self.rows), for_shell(&typed))
+        let rows = show_rows(self.rows);
+        let command = invocation.resumed_after(last);
+        match (self.stdout, &invocation.redirected) {
+            (false, _) => format!("{rows} written: to resume, run `{command}`"),
+            (true, Some(file)) => format!("{rows} written: to resume, run `{command} >> {}`", for_shell(&file.to_string_lossy())),
+            // Ctrl-C also stops the other programs of a pipeline, with whatever they have buffered.
+            (true, None) => format!(
+                "{rows} written, but the reader may have lost some: export again, or check that it has them all, and append the \
+                 output of `{command}`"
+            ),
+        }
+    }
+}
+
+/// How the export was started.
+struct Invocation<'e> {
+    /// The arguments, without the program's name.
+    words: Vec<String>,
+    target: &'e Target,
+    encoding: Encoding,
+    /// The file that standard output is redirected to, if that is known.
+    redirected: Option<PathBuf>,
+}
+
+impl Invocation<'_> {
+    /// Returns the command that exports the rest. It keeps `--encoding`, which applies to the range and to the rows too, and relies
+    /// on a later `--after` overriding an earlier one.
+    fn resumed_after(&self, last: &[u8]) -> String {
+        let after = match self.encoding.to_type(last) {
+            (encoding, typed) if encoding == self.encoding => format!("--after={typed}"),
+            _ => format!("--after-hex={}", hex::encode(last)),
+        };
+        let append = matches!(self.target, Target::New(_)).then(|| "--append".to_owned());
+
+        // Options must precede a final `-- FILE`.
+        let mut words = self.words.clone();
+        let has_separator = matches!(&words[..], [.., dashes, file] if dashes == "--" && !file.starts_with("--"));
+        let at = words.len() - if has_separator { 2 } else { 0 };
+        words.splice(at..at, append.into_iter().chain([after]));
+        words.iter().fold("kontiki".to_owned(), |command, word| format!("{command} {}", for_shell(word)))
     }
 }
 
@@ -142,9 +182,9 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
 
         version = Some(page.version);
         for row in page.rows {
-            let written = match lifetimes.get(&row.key) {
+            let written = match lifetimes.get(&row.key).map(|expiring| expiring.remaining(0)) {
                 None => sink.write(output, row, None).await,
-                Some(Lifetime::Timed { ttl_ms }) => sink.write(output, row, Some(*ttl_ms)).await,
+                Some(Lifetime::Timed { ttl_ms }) => sink.write(output, row, Some(ttl_ms)).await,
                 Some(Lifetime::Leased(_)) => {
                     leased += 1;
                     Ok(())
@@ -164,7 +204,13 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
             // Remove the empty file, which would block the next attempt.
             let _ = tokio::fs::remove_file(path).await;
         }
-        return Err(sink.advised(failure, output.encoding).into());
+        let invocation = Invocation {
+            words: std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect(),
+            target: &export.target,
+            encoding: output.encoding,
+            redirected: std::fs::read_link("/proc/self/fd/1").ok().filter(|path| path.is_absolute() && path.is_file()),
+        };
+        return Err(sink.advised(failure, &invocation).into());
     }
 
     // If the rows go to standard output, the summary goes to standard error.
@@ -212,14 +258,35 @@ mod tests {
         );
     }
 
-    #[tokio::test]
-    async fn advice_can_be_typed_as_it_is() {
-        let mut sink = Sink::new(Box::new(Vec::new()), "x", true);
-        assert_eq!(sink.advice(Encoding::Text), "no row was written");
-        sink.last = Some(Bytes::from_static(b"it's"));
-        assert!(sink.advice(Encoding::Text).ends_with(r"add --after='it'\''s'"), "{}", sink.advice(Encoding::Text));
-        sink.last = Some(Bytes::from_static(b"\xff"));
-        assert!(sink.advice(Encoding::Text).ends_with("add --encoding base64 --after=/w=="));
+    fn invocation<'e>(line: &str, target: &'e Target) -> Invocation<'e> {
+        Invocation { words: line.split(' ').map(str::to_owned).collect(), target, encoding: Encoding::Text, redirected: None }
+    }
+
+    #[test]
+    fn advice_is_a_whole_command_for_each_kind_of_output() {
+        let new = Target::New("f".into());
+        let append = Target::Append("f".into());
+        let redirected = Invocation { redirected: Some("/my rows".into()), ..invocation("export", &Target::Stdout) };
+        for (invocation, last, expected) in [
+            (
+                invocation("export f --prefix j", &new),
+                &b"j\xff"[..],
+                "run `kontiki export f --prefix j --append --after-hex=6aff`",
+            ),
+            (invocation("export -- -f", &new), &b"a"[..], "run `kontiki export --append --after=a -- -f`"),
+            (invocation("export f --append --after=a", &append), &b"it's"[..], r"f --append --after=a '--after=it'\''s'`"),
+            (redirected, &b"a"[..], "run `kontiki export --after=a >> '/my rows'`"),
+            (
+                invocation("export", &Target::Stdout),
+                &b"a"[..],
+                "has them all, and append the output of `kontiki export --after=a`",
+            ),
+        ] {
+            let mut sink = Sink::new(Box::new(Vec::new()), "x", *invocation.target == Target::Stdout);
+            assert_eq!(sink.advice(&invocation), "no row was written");
+            sink.last = Some(Bytes::from_static(last));
+            assert!(sink.advice(&invocation).ends_with(expected), "{}", sink.advice(&invocation));
+        }
     }
 
     #[test]
@@ -227,7 +294,8 @@ mod tests {
         let mut sink = Sink::new(Box::new(tokio::io::sink()), "rows", false);
         sink.rows = 1;
         sink.last = Some(Bytes::from_static(b"a"));
-        let advice = |kind| sink.advised(kontiki::Error::new(kind, "failed").into(), Encoding::Text).message;
+        let target = Target::New("rows".into());
+        let advice = |kind| sink.advised(kontiki::Error::new(kind, "failed").into(), &invocation("export rows", &target)).message;
         assert!(advice(ErrorKind::Unavailable).contains("--append"));
         assert!(!advice(ErrorKind::NoNamespace).contains("--append"));
     }

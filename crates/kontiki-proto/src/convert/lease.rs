@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_types::Reject;
-use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Life, Lifetime, Lifetimes, Listing, Ttl};
+use kontiki_types::lease::{Expiring, LeaseId, LeaseRef, LeaseStatus, Life, Lifetime, Lifetimes, Listing, Ttl};
 
 use super::Space;
 use crate::v1;
@@ -85,12 +85,12 @@ impl From<v1::LeaseStatus> for LeaseStatus {
 /// Keys are passed through unchanged, because neither type includes the namespace prefix.
 impl From<Lifetimes> for v1::LifetimesResponse {
     fn from((rows, resume): Lifetimes) -> Self {
-        let row = |(key, lifetime)| {
+        let row = |Expiring { key, lifetime, left_ms }| {
             let end = match lifetime {
                 Lifetime::Timed { ttl_ms } => v1::lifetime::End::TtlMs(ttl_ms),
                 Lifetime::Leased(lease) => v1::lifetime::End::LeaseId(lease.0),
             };
-            v1::Lifetime { key, end: Some(end) }
+            v1::Lifetime { key, end: Some(end), left_ms }
         };
         Self { rows: rows.into_iter().map(row).collect(), resume }
     }
@@ -98,9 +98,12 @@ impl From<Lifetimes> for v1::LifetimesResponse {
 
 impl From<v1::LifetimesResponse> for Lifetimes {
     fn from(page: v1::LifetimesResponse) -> Self {
-        let row = |row: v1::Lifetime| match row.end? {
-            v1::lifetime::End::TtlMs(ttl_ms) => Some((row.key, Lifetime::Timed { ttl_ms })),
-            v1::lifetime::End::LeaseId(lease) => Some((row.key, Lifetime::Leased(LeaseId(lease)))),
+        let row = |v1::Lifetime { key, end, left_ms }| {
+            let lifetime = match end? {
+                v1::lifetime::End::TtlMs(ttl_ms) => Lifetime::Timed { ttl_ms },
+                v1::lifetime::End::LeaseId(lease) => Lifetime::Leased(LeaseId(lease)),
+            };
+            Some(Expiring { key, lifetime, left_ms })
         };
         (page.rows.into_iter().filter_map(row).collect(), page.resume)
     }

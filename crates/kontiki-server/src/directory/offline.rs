@@ -272,12 +272,12 @@ pub struct Rows {
     page: VecDeque<Row>,
     /// The namespace of all rows in the page.
     namespace: NamespaceId,
-    /// The TTLs and leases of the page's rows, by user key.
+    /// The remaining TTLs and the leases of the page's rows, by user key.
     lifetimes: BTreeMap<Bytes, Lifetime>,
 }
 
 impl Rows {
-    /// Adds each row's TTL or lease, if it has one. A copy without them would keep such rows forever.
+    /// Adds each row's remaining TTL or its lease, if it has one. A copy without them would keep such rows forever.
     pub fn with_lifetimes(mut self) -> impl Iterator<Item = Result<(Bytes, Bytes, Option<Lifetime>), Error>> {
         std::iter::from_fn(move || {
             let row = self.next()?;
@@ -301,8 +301,8 @@ impl Rows {
         let mut left =
             rows.first().zip(rows.last()).map(|(first, last)| KeyRange::new(first.key.clone(), key::successor(&last.key)));
         while let Some(keys) = left {
-            let (lifetimes, next) = self.reader.lifetimes(&keys, self.at).map_err(not_refused)?;
-            self.lifetimes.extend(lifetimes);
+            let (lifetimes, next) = self.reader.lifetimes(&keys, self.at, 0).map_err(not_refused)?;
+            self.lifetimes.extend(lifetimes.into_iter().map(|row| (row.key.clone(), row.remaining(0))));
             left = next.map(|user| KeyRange::new(key::internal(self.namespace, &user), keys.end));
         }
         self.page = rows.into();

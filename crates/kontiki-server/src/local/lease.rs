@@ -139,6 +139,8 @@ impl Local {
         // below that version are resolved.
         self.with_successors(&group, route, group.read(&ReadLevel::Snapshot(at), &read, wait).await)?;
         let reader = group.reader().clone();
-        self.with_successors(&group, route, self.this.replicas.read_blocking(move || reader.lifetimes(&range, at)).await?)
+        let lease_clock_ms = group.turn_led_time().unwrap_or_default();
+        let page = self.this.replicas.read_blocking(move || reader.lifetimes(&range, at, lease_clock_ms)).await?;
+        self.with_successors(&group, route, page)
     }
 }

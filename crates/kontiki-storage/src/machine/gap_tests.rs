@@ -54,7 +54,7 @@ const READS: &[(&str, Reading)] = &[
     ("reverse scan", |machine, _| read(machine, Read::Scan(scan(keys(0, END), true)), None)),
     ("scan at a version", |machine, old| read(machine, Read::Scan(scan(keys(0, END), false)), Some(old))),
     ("changes, validation", |machine, old| read(machine, Read::Changes(changes(keys(0, END), old)), None)),
-    ("TTLs for a backup", |machine, old| drop(machine.reader().lifetimes(&keys(0, END), old).expect("reads"))),
+    ("TTLs for a backup", |machine, old| drop(machine.reader().lifetimes(&keys(0, END), old, 0).expect("reads"))),
     ("watch from history", |machine, old| drop(machine.reader().events(&watched(machine, old)).expect("reads"))),
     ("ordered watch from history", |machine, old| {
         let backlog = mvcc::BacklogBudget::new(1 << 20).backlog(keys(0, END));

@@ -41,7 +41,7 @@ pub use prefetch::{Prefetch, Prefetcher};
 pub(crate) use recent::recent_events;
 pub(crate) use scan::page_with;
 pub use scan::{Forward, Page};
-pub use unhinted::{changes, history, lifetimes, page};
+pub use unhinted::{changes, history, page};
 
 /// Returns the value of an internal key as of version `at`, with the version that wrote it. Returns `None` if the key is absent
 /// at `at`.

@@ -2,12 +2,11 @@
 //! them the reference in tests of the hints. They are part of the released API.
 
 use bytes::Bytes;
-use kontiki_types::lease::Lifetimes;
 use kontiki_types::read::{Change, Changes, Scan};
-use kontiki_types::{Fault, KeyRange, Version};
+use kontiki_types::{Fault, Version};
 
 use super::changes::changes_with;
-use super::history::{Between, Events, history_with, lifetimes_with};
+use super::history::{Between, Events, history_with};
 use super::scan::{Page, page_with};
 use crate::engine::Engine;
 
@@ -24,9 +23,4 @@ pub fn changes(engine: &dyn Engine, asked: &Changes, at: Version) -> Result<(Vec
 /// Returns one page of events, in key order.
 pub fn history(engine: &dyn Engine, asked: &Between) -> Result<Events, Fault> {
     history_with(engine, None, asked)
-}
-
-/// Returns one page of the keys that have a TTL or a lease at a version.
-pub fn lifetimes(engine: &dyn Engine, range: &KeyRange, version: Version) -> Result<Lifetimes, Fault> {
-    lifetimes_with(engine, None, range, version)
 }

@@ -70,8 +70,8 @@ fn a_deadline_is_kept_through_a_transaction_a_split_a_snapshot_and_a_merge() {
         assert_eq!(ttl(&node, "w"), remaining(600 - led_ms));
     }
     let reader = node.holder(&internal("w")).reader();
-    let (backed_up, _) = reader.lifetimes(&descriptor().range, reader.clock()).expect("reads");
-    assert_eq!(backed_up[0].1, Lifetime::Timed { ttl_ms: 1000 });
+    let (backed_up, _) = reader.lifetimes(&descriptor().range, reader.clock(), 0).expect("reads");
+    assert_eq!((backed_up[0].lifetime, backed_up[0].left_ms), (Lifetime::Timed { ttl_ms: 1000 }, Some(200)));
     for (led_ms, expected) in [(599, remaining(1)), (600, None)] {
         apply(&mut node, led_ms, ends(EndStep::Expire { leases: vec![], keys: vec![internal("w")] }));
         assert_eq!(ttl(&node, "w"), expected);

@@ -320,7 +320,9 @@ impl Walk {
         let own = &home.range;
         let model = &self.model;
         let ending = model.live(own).filter_map(|(key, _, row)| Some((key.slice(key::NAMESPACE_PREFIX_BYTES..), row.lifetime?)));
-        assert_eq!(reader.lifetimes(own, reader.clock()).expect("reads"), (ending.collect(), None));
+        let (found, resume) = reader.lifetimes(own, reader.clock(), 0).expect("reads");
+        let found: Vec<_> = found.into_iter().map(|row| (row.key, row.lifetime)).collect();
+        assert_eq!((found, resume), (ending.collect(), None));
 
         let ends = reader.ends();
         let now = reader.ends().lock().led_ms();

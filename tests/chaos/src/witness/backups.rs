@@ -257,7 +257,7 @@ async fn rows(client: &Client, revision: Option<i64>, version: Version) -> Resul
     }
     let scan = client.scan(ScanOptions::all().level(ReadLevel::Snapshot(version)));
     let mut rows: Rows = scan.map_ok(|row| (row.key, (row.value, false))).try_collect().await?;
-    for (key, lifetime) in client.lifetimes("", "", version).await? {
+    for kontiki_types::lease::Expiring { key, lifetime, .. } in client.lifetimes("", "", version).await? {
         match lifetime {
             Lifetime::Leased(_) => drop(rows.remove(&key)),
             Lifetime::Timed { .. } => drop(rows.entry(key).and_modify(|(_, has_ttl)| *has_ttl = true)),

@@ -85,14 +85,16 @@ class LifetimesResponse(_message.Message):
     def __init__(self, rows: _Optional[_Iterable[_Union[Lifetime, _Mapping]]] = ..., resume: _Optional[bytes] = ...) -> None: ...
 
 class Lifetime(_message.Message):
-    __slots__ = ("key", "ttl_ms", "lease_id")
+    __slots__ = ("key", "ttl_ms", "lease_id", "left_ms")
     KEY_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
+    LEFT_MS_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     ttl_ms: int
     lease_id: int
-    def __init__(self, key: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., lease_id: _Optional[int] = ...) -> None: ...
+    left_ms: int
+    def __init__(self, key: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., lease_id: _Optional[int] = ..., left_ms: _Optional[int] = ...) -> None: ...
 
 class TtlRequest(_message.Message):
     __slots__ = ("key", "route", "namespace", "namespace_id")

@@ -27,6 +27,9 @@ fn ranges_have_both_ends() {
         ("scan --start a", "a", ""),
         ("export --after a --end c", "a\0", "c"),
         ("export --prefix a --after ab", "ab\0", "b"),
+        ("export --start a --after b --after c", "c\0", ""),
+        ("export --prefix a --after ab --after-hex 6163", "ac\0", "b"),
+        ("export --after-hex 6163 --after ad", "ad\0", ""),
         ("delete --range a b", "a", "b"),
         ("delete --prefix x", "x", "y"),
         ("delete --all", "", ""),
@@ -44,6 +47,9 @@ fn ranges_have_both_ends() {
 fn mistakes_are_found_before_anything_is_sent() {
     for (line, word) in [
         ("scan --start b --end a", "reversed"),
+        ("export --prefix jobs -e base64 --after am9icy8x", "outside the range"),
+        ("export --end b --after b", "outside the range"),
+        ("export no-such-file --append --after a", "no file"),
         ("get -e hex 6", "hexadecimal"),
         ("get -e hex 61 --raw", "one of them"),
         ("delete --prefix a --if-exists", "one key"),

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_types::lease::{LeaseId, LeaseRef, LeaseStatus, Lifetime, Listing, Ttl};
+use kontiki_types::lease::{Expiring, LeaseId, LeaseRef, LeaseStatus, Listing, Ttl};
 use kontiki_types::{Error, KeyRange, Level, OpResult, Version, key, limits};
 use tokio::sync::watch;
 
@@ -124,7 +124,7 @@ impl Client {
         start: impl Into<Bytes>,
         end: impl Into<Bytes>,
         version: Version,
-    ) -> Result<Vec<(Bytes, Lifetime)>, Error> {
+    ) -> Result<Vec<Expiring>, Error> {
         let mut all = Vec::new();
         let end = end.into();
         let mut from = Some(start.into());

@@ -129,19 +129,47 @@ impl MachineReader {
     }
 
     /// Returns one page of the keys that have a TTL or a lease at version `at`. The caller has already scanned the range at that
-    /// version. Blocks.
-    pub fn lifetimes(&self, range: &KeyRange, at: Version) -> Result<Lifetimes, CallError> {
+    /// version. `lease_clock_ms` is the leader's lease clock timestamp, or 0 on any other replica. Blocks.
+    pub fn lifetimes(&self, range: &KeyRange, at: Version, lease_clock_ms: u64) -> Result<Lifetimes, CallError> {
         let View { clock, has_expiry, .. } = self.published.view();
         if at > clock {
             return Err(Reject::VersionInFuture { version: at, newest: clock }.into());
         }
         self.read_kept(range, at, |engine| {
             if has_expiry && !range.is_empty() {
-                mvcc::lifetimes_with(engine, Some(&self.published.hints), range, at)
+                mvcc::lifetimes_with(engine, Some(&self.published.hints), range, at, |key, version, lifetime| {
+                    self.left_of_row(engine, key, version, lifetime, lease_clock_ms)
+                })
             } else {
                 Ok((Vec::new(), None))
             }
         })
+    }
+
+    /// Returns the time that the row with this version and TTL has left, or `None` if a later write has lost its deadline.
+    fn left_of_row(
+        &self,
+        engine: &dyn Engine,
+        key: &[u8],
+        version: Version,
+        lifetime: Lifetime,
+        lease_clock_ms: u64,
+    ) -> Result<Option<u64>, Fault> {
+        let flags_at = |version| Ok::<_, Fault>(mvcc::value_and_flags(engine.newest(&Key::Data { key, version }.encode())?)?.1);
+        let Some(record) = Ends::deadline_record(engine, key)? else {
+            return Ok((flags_at(Version::MAX)? == Flags::Expired).then_some(0));
+        };
+        // A later write with the same TTL has kept the deadline, or has postponed it.
+        let (recorded_at, _) = record;
+        let applies = recorded_at == version || (recorded_at > version && flags_at(recorded_at)? == Flags::Ends(lifetime));
+        Ok(applies.then(|| self.left_until(key, record, lease_clock_ms)))
+    }
+
+    /// Returns the milliseconds until the deadline in a key's deadline record.
+    fn left_until(&self, key: &[u8], record: (Version, u64), lease_clock_ms: u64) -> u64 {
+        let expiry = self.ends();
+        let table = expiry.lock();
+        table.deadline_of(key, record).saturating_sub(lease_clock_ms.max(table.led_ms()))
     }
 
     /// Returns when a key expires, or `None` if the key is absent at version `at`. `at` is the clock returned by a read that has
@@ -153,11 +181,9 @@ impl MachineReader {
                 (_, Flags::Ends(Lifetime::Leased(lease))) => Some(Ttl::Leased(lease)),
                 (_, Flags::Ends(Lifetime::Timed { .. })) => {
                     let record = Ends::deadline_record(engine, key)?;
-                    let expiry = self.ends();
-                    let table = expiry.lock();
                     // The deadline record is missing if the key has expired since the read.
-                    let deadline = record.map_or(0, |record| table.deadline_of(key, record));
-                    Some(Ttl::Remaining(Duration::from_millis(deadline.saturating_sub(lease_clock_ms.max(table.led_ms())))))
+                    let left_ms = record.map_or(0, |record| self.left_until(key, record, lease_clock_ms));
+                    Some(Ttl::Remaining(Duration::from_millis(left_ms)))
                 }
                 _ => Some(Ttl::Unlimited),
             })
