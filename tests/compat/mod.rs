@@ -23,6 +23,7 @@ mod left;
 mod merge_down;
 mod open;
 mod pinned;
+mod tokens;
 mod upgrade;
 
 use std::path::PathBuf;

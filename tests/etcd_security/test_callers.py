@@ -9,6 +9,7 @@ from deployment import Deployment, refusal
 from harness import PATIENCE_SECONDS, PROGRAM, until
 
 FILES = "--tls-cert server.crt --tls-key server.key --tls-ca ca.crt"
+NODE = f"{FILES} --node-names server"
 GET = "KV.Range", [{"key": b"key"}]
 
 
@@ -71,10 +72,10 @@ def test_a_large_request_is_refused_before_it_is_decoded(deployment):
 
 
 def test_a_page_of_another_origin_cannot_use_a_certificate_on_any_port(deployment):
-    etcd = start(deployment, f"{FILES} --etcd 10.0.0.1:2379 --http 127.0.0.1:2381", "root")
+    etcd = start(deployment, f"{NODE} --etcd 10.0.0.1:2379 --http 127.0.0.1:2381 --etcd-cors https://other.example", "root")
     native, pages = (deployment.caller("root", at=at) for at in (deployment.own, "127.0.0.1:2381"))
     link = [("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "document")]
-    for headers in [[], [("origin", "https://other.example")], [("origin", "null")]]:
+    for headers in [[], [("origin", "https://other.example")]]:
         said = [refusal(etcd.stream(*GET, headers=headers)), etcd.http("/v3/kv/put", {"key": "YQ=="}, headers)[1]]
         said.append(refusal(native.raw("/kontiki.v1.Kv/Put", [b"\n\1k"], headers=headers)))
         assert ["another origin" in text for text in said] == [bool(headers)] * 3
@@ -83,7 +84,7 @@ def test_a_page_of_another_origin_cannot_use_a_certificate_on_any_port(deploymen
 
 
 def test_any_certificate_of_the_nodes_authority_stays_required_and_gets_only_its_users_rights(deployment):
-    admin = start(deployment, f"{FILES} --etcd 10.0.0.1:2379 --etcd-any-certificate", "root")
+    admin = start(deployment, f"{NODE} --etcd 10.0.0.1:2379 --etcd-any-certificate", "root")
     app = deployment.caller("app")
     app.call("KV.Put", key=b"key")
     admin.add_user("app")

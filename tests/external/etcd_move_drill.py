@@ -247,7 +247,7 @@ def start_node(node: int) -> None:
     options = (
         f"--data n{node} --listen {address(node)} --memory 256MiB --tls-ca ca.crt --tls-cert n{node}.crt --tls-key n{node}.key"
     )
-    options += f" --etcd {url(node)},{url(node, 'http')} --etcd-token-ttl {TOKEN_SECONDS}s"
+    options += f" --node-names n* --etcd {url(node)},{url(node, 'http')} --etcd-token-ttl {TOKEN_SECONDS}s"
     if node in NODES:
         options += f" --node-id {node} --members " + ",".join(f"{member}={address(member)}" for member in NODES)
     spawn(f"n{node}", [KONTIKI, "server", *options.split()])

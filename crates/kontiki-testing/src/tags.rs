@@ -9,8 +9,8 @@
 use std::io;
 
 use futures::future::BoxFuture;
-use kontiki_tls::{Credentials, Guard, Io, Own, TLS_FIRST_BYTE, sha256};
-use kontiki_types::access::{Caller, Fingerprint, Proof, ROOT};
+use kontiki_tls::{Credentials, Guard, Io, Own, TLS_FIRST_BYTE, authority_id, sha256};
+use kontiki_types::access::{AuthorityId, Caller, Fingerprint, Proof, ROOT};
 use kontiki_types::{Denial, Error, ErrorKind, encoding};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -64,13 +64,17 @@ impl Guard for Tags {
         })
     }
 
-    fn accept(&self, mut io: Box<dyn Io>, _: Vec<String>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>> {
+    fn accept(&self, mut io: Box<dyn Io>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>> {
         let own = self.clone();
         Box::pin(async move {
             let caller = own.receive(&mut io).await?.unwrap_or(Caller::Anonymous);
             own.send(&mut io).await?;
             Ok((io, Proof::of(caller)))
         })
+    }
+
+    fn trusts(&self, authority: AuthorityId) -> bool {
+        self.authorities.iter().any(|key| authority_id(key) == Some(authority))
     }
 
     fn own(&self) -> Own {

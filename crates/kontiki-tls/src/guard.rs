@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use kontiki_types::StoreId;
-use kontiki_types::access::{Fingerprint, Proof};
+use kontiki_types::access::{AuthorityId, Fingerprint, Proof};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::certificates::Certificates;
@@ -36,7 +36,7 @@ pub struct Credentials {
     /// The cluster's secret.
     pub secret: Option<Secret>,
     /// The name patterns that mark a certificate as belonging to a node. `*` matches any text without a dot or slash. If the list
-    /// is empty, a certificate belongs to a node if it is valid for a node's host.
+    /// is empty, a caller's certificate must name [`NODE_HOST`](crate::NODE_HOST). A server's may name the called host instead.
     pub node_names: Vec<String>,
     /// Present if this end is a node.
     pub node: Option<NodeCredentials>,
@@ -83,8 +83,6 @@ pub struct Leaf {
     pub common_name: Option<String>,
     /// What it proves when it is not regarded as a node's. `until_ms` is set only if it is a valid client certificate.
     pub as_client: Proof,
-    /// Whether it counts as a node's only because it names a member's host, as an application's certificate may too.
-    pub is_node_by_host: bool,
 }
 
 /// The result of a server handshake.
@@ -96,23 +94,21 @@ pub trait Guard: Send + Sync + 'static {
     /// [`kontiki_types::Denied`]. Its kind is `Unsupported` if the node speaks no TLS, and otherwise `PermissionDenied`.
     fn connect(&self, io: Box<dyn Io>, addr: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
 
-    /// Performs the server handshake. `members` are the addresses of the cluster's nodes.
+    /// Performs the server handshake.
     ///
     /// The handshake never fails because of the client's certificate. In TLS 1.3, the client would learn of such a failure only
     /// after sending its first request, and could not tell whether a write had been applied. An error of the kind
     /// `PermissionDenied` describes a problem that the operator can fix.
-    fn accept(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>>;
+    fn accept(&self, io: Box<dyn Io>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>>;
 
     /// Like [`Guard::accept`], and also describes the client's certificate.
-    fn accept_with_leaf(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, Handshake> {
-        let accepted = self.accept(io, members);
+    fn accept_with_leaf(&self, io: Box<dyn Io>) -> BoxFuture<'static, Handshake> {
+        let accepted = self.accept(io);
         Box::pin(async move { accepted.await.map(|(io, proof)| (io, proof, None)) })
     }
 
-    /// Returns the common name of the certificate that the guard presents.
-    fn common_name(&self) -> Option<String> {
-        None
-    }
+    /// Returns whether the guard trusts the authority of a cluster secret.
+    fn trusts(&self, authority: AuthorityId) -> bool;
 
     /// Returns the credential that the guard presents.
     fn own(&self) -> Own;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use aws_lc_rs::agreement::{ECDH_P256, PrivateKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
-use kontiki_types::access::Fingerprint;
+use kontiki_types::access::{AuthorityId, Fingerprint};
 use kontiki_types::{Error, StoreId};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -60,6 +60,11 @@ pub(crate) fn derive_key(seed: &[u8; 32], purpose: &str) -> Result<KeyPair, Erro
 /// key.
 pub(crate) fn authority_name(public_key: &[u8]) -> String {
     format!("{AUTHORITY_NAME} {}", Fingerprint(sha256(public_key)))
+}
+
+/// Returns the id of the authority with this public key, or `None` if the key is empty.
+pub fn authority_id(public_key: &[u8]) -> Option<AuthorityId> {
+    sha256(public_key).first_chunk().copied().filter(|_| !public_key.is_empty()).map(AuthorityId)
 }
 
 fn named(common_name: &str) -> DistinguishedName {

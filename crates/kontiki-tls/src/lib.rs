@@ -44,7 +44,7 @@ pub use guard::{Credentials, Guard, Handshake, Io, Leaf, NodeCredentials, Own, R
 pub use https::https_client;
 #[cfg(feature = "system-roots")]
 pub use https::{https_client_of_system, https_client_trusting_nobody};
-pub use issue::{Issued, NODE_HOST};
+pub use issue::{Issued, NODE_HOST, authority_id};
 pub use secret::{Secret, is_same_secret};
 pub use tls::Tls;
 pub use token::UserToken;

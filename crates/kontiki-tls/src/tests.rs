@@ -58,12 +58,10 @@ fn client(credentials: Credentials) -> Tls {
 }
 
 /// Runs a handshake. Returns the client identity that the server has established, or the client's error. The server is at
-/// `a.example`, and another cluster member is at `b.example`.
+/// `a.example`.
 fn meet(client: &Tls, server: &Tls) -> Result<Proof, String> {
     let (near, far) = tokio::io::duplex(1 << 16);
-    let both = async {
-        tokio::join!(client.connect(Box::new(near), "a.example:1"), server.accept(Box::new(far), vec!["b.example:1".into()]))
-    };
+    let both = async { tokio::join!(client.connect(Box::new(near), "a.example:1"), server.accept(Box::new(far))) };
     let (connected, accepted) = tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(both);
     connected.and(accepted).map(|(_, proof)| proof).map_err(|error| error.to_string())
 }
@@ -126,6 +124,8 @@ fn a_secret_is_changed_by_way_of_both() {
     for (from, to) in [(&old, &both), (&both, &old), (&both, &new), (&new, &both)] {
         assert!(matches!(meet(from, to).unwrap().caller, Caller::Node { .. }));
     }
+    let former = UserToken::from_bytes([1; 32], &old.own().authority, None).key().unwrap().authority.unwrap();
+    assert_eq!([&old, &both, &new].map(|node| node.trusts(former)), [true, true, false]);
     let why = "which is not trusted; use the secret, token or authority of this cluster";
     assert_eq!(
         meet(&new, &old).unwrap_err(),
@@ -206,7 +206,7 @@ fn a_node_renews_its_own_certificate() {
 }
 
 #[test]
-fn a_company_certificate_is_a_node_by_its_host_or_by_node_names() {
+fn a_company_certificate_is_a_node_only_by_a_name_that_is_reserved_for_nodes() {
     let authority = company("ca", &[], true, None);
     let of = |name, host, names: &[&str]| {
         let files = Pem {
@@ -216,16 +216,20 @@ fn a_company_certificate_is_a_node_by_its_host_or_by_node_names() {
         Credentials { node_names: names.iter().map(|name| (*name).to_owned()).collect(), ..of_files(&files) }
     };
     let is_node = |from, to| matches!(meet(&client(from), &node(to, 0)).unwrap().caller, Caller::Node { store: None, .. });
-    assert!(is_node(of("b", "b.example", &[]), of("a", "a.example", &[])));
-    assert!(!is_node(of("shop", "shop.example", &[]), of("a", "a.example", &[])));
-    assert!(!is_node(of("b", "b.example", &[]), of("kv-1", "a.example", &["kv-*"])));
+    assert!(is_node(of("b", NODE_HOST, &[]), of("a", NODE_HOST, &[])));
+    for host in ["a.example", "*.example", "*.kontiki.internal", "::1"] {
+        assert!(!is_node(of("wiki", host, &[]), of("a", NODE_HOST, &[])), "{host}");
+        assert!(!is_node(of("wiki", host, &[]), of("kv-1", "a.example", &["kv-*"])), "{host}");
+    }
+    let unnamed = Tls::new(as_node(of("a", "a.example", &[]), || day(0))).err().unwrap();
+    assert!(unnamed.message().contains("give all nodes --node-names"), "{unnamed}");
     assert!(
         meet(&node(Credentials { secret: Some(secret(1)), ..of("kv-1", "x", &["kv-*"]) }, 0), &node(of_secret(secret(1)), 0))
             .is_ok()
     );
     assert!(is_node(of("kv-2", "elsewhere", &["kv-*"]), of("kv-1", "foreign.host", &["kv-*"])));
     assert_eq!(
-        meet(&client(of("ann", "ann", &[])), &node(of("shop", "shop.example", &[]), 0)).unwrap_err(),
+        meet(&client(of("ann", "ann", &[])), &node(of("shop", "shop.example", &["shop"]), 0)).unwrap_err(),
         "the certificate of a.example:1 has no subjectAltName for a.example, and names `shop`, `shop.example`; connect by a host that it lists, or give --node-names"
     );
 }
@@ -255,7 +259,7 @@ fn replacements_that_do_not_fit_leave_the_former_certificate() {
     let nameless = company("n", &["other.host"], false, None);
     let nameless = Pem { authorities: Some(nameless.certificate.clone()), ..pem(&nameless) };
     for (worse, why) in
-        [(pem(&secret(1).issue_node("n", &[], day(-9), day(-1)).unwrap()), "has expired"), (nameless, "no subjectAltName")]
+        [(pem(&secret(1).issue_node("n", &[], day(-9), day(-1)).unwrap()), "has expired"), (nameless, "--node-names")]
     {
         files.replace(&worse).unwrap();
         assert!(server.own().warning.unwrap().contains(why) && server.own().key == before.key);
@@ -310,8 +314,8 @@ proptest! {
         let issued = secret(1).issue_node("n", &[], day(0), day(1)).unwrap();
         let mut der = certificates::identity(&issued).unwrap().cert[0].to_vec();
         *at.get_mut(&mut der) ^= flip;
-        let trust = verify::Trust::new(&certificates::authorities(&secret(1).authority_pem().unwrap()).unwrap(), &[], None).unwrap();
-        prop_assert!(matches!(trust.prove(&[der.into()], &[], day(0)).caller, Caller::Anonymous | Caller::Key(_)));
+        let trust = verify::Trust::new(&certificates::authorities(&secret(1).authority_pem().unwrap()).unwrap(), &[], false).unwrap();
+        prop_assert!(matches!(trust.prove(&[der.into()], day(0)).caller, Caller::Anonymous | Caller::Key(_)));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_types::access::{Caller, EXPIRY_WARNING_MS, Proof, ROOT, relative_time};
+use kontiki_types::access::{AuthorityId, Caller, EXPIRY_WARNING_MS, Proof, ROOT, relative_time};
 use kontiki_types::{Denial, Error};
 use parking_lot::Mutex;
 use rustls::client::Resumption;
@@ -28,7 +28,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificates::{self, Certificates, Loaded};
 use crate::guard::{Credentials, Guard, Handshake, Io, NodeCredentials, Own, READ_BUFFER_BYTES};
-use crate::issue::{AUTHORITY_NAME, DAY_MS, Holder, NODE_HOST, YEAR_MS};
+use crate::issue::{AUTHORITY_NAME, DAY_MS, Holder, NODE_HOST, YEAR_MS, authority_id};
 use crate::line::config;
 use crate::path::Usage;
 use crate::signature::{check_key, has_signed};
@@ -77,7 +77,8 @@ struct Built {
     own: Own,
     /// The time from which the credential should be replaced.
     due_ms: Option<u64>,
-    common_name: Option<String>,
+    /// The trusted authorities that are derived from a cluster secret.
+    secret_authorities: Vec<AuthorityId>,
     /// Whether the certificate's names identify a node to clients that connect to this node's own addresses.
     is_named: bool,
 }
@@ -202,12 +203,11 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
     }
 
     let authorities = trusted(credentials, files)?;
-    let common_name = leaf.as_ref().and_then(|leaf| leaf.common_name.clone());
     let asks_clients = !is_separate || !authorities.is_empty();
 
     // A port that asks for no certificates verifies none. It lists its own chain only to learn when that expires.
     let listed = if asks_clients { &authorities[..] } else { chain };
-    let mut trust = Trust::new(listed, &node_names, key.filter(|_| credentials.node.is_some()))?;
+    let mut trust = Trust::new(listed, &node_names, credentials.node.is_some())?;
     if credentials.node.is_some() && !is_separate {
         trust.own_hosts = leaf.filter(|_| is_from_file).map(|leaf| leaf.hosts).unwrap_or_default();
         trust.check_node(chain, &[], now_ms).map_err(|why| config(format!("the certificate of this node {why}")))?;
@@ -222,7 +222,7 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
             Some(token) => token.key()?.expires_ms,
             None => trust.earliest(chain, usage, |one| one.expires_ms),
         },
-        authority: trust.secret_authority().unwrap_or_default().to_vec(),
+        authority: trust.secret_authorities().next().unwrap_or_default().to_vec(),
         warning: None,
     };
 
@@ -231,6 +231,7 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
         None => trust.earliest(chain, usage, due_ms),
     };
 
+    let secret_authorities = trust.secret_authorities().filter_map(authority_id).collect();
     let verifier = Arc::new(Verifier { trust, wall_ms: wall_ms.clone(), asks_clients });
     let shown = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)));
     let configs = |versions: &[&'static SupportedProtocolVersion]| {
@@ -239,7 +240,7 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
     };
     let tls13 = configs(&[&TLS13])?;
     let with_tls12 = configs(&[&TLS13, &TLS12])?;
-    Ok(Built { verifier, tls13, with_tls12, own, due_ms, common_name, is_named })
+    Ok(Built { verifier, tls13, with_tls12, own, due_ms, secret_authorities, is_named })
 }
 
 /// Returns the time from which a certificate should be replaced. A short-lived one is due in the last quarter of its life, because
@@ -296,15 +297,15 @@ impl Guard for Tls {
         .boxed()
     }
 
-    fn accept(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>> {
-        self.accept_with_leaf(io, members).map(|accepted| accepted.map(|(io, proof, _)| (io, proof))).boxed()
+    fn accept(&self, io: Box<dyn Io>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>> {
+        self.accept_with_leaf(io).map(|accepted| accepted.map(|(io, proof, _)| (io, proof))).boxed()
     }
 
-    fn common_name(&self) -> Option<String> {
-        self.current().common_name.clone()
+    fn trusts(&self, authority: AuthorityId) -> bool {
+        self.current().secret_authorities.contains(&authority)
     }
 
-    fn accept_with_leaf(&self, io: Box<dyn Io>, members: Vec<String>) -> BoxFuture<'static, Handshake> {
+    fn accept_with_leaf(&self, io: Box<dyn Io>) -> BoxFuture<'static, Handshake> {
         let built = self.current();
         let is_separate = self.is_separate;
         let (configs, oldest) = self.configs(&built);
@@ -312,9 +313,8 @@ impl Guard for Tls {
         async move {
             let server = server.ok_or_else(|| io::Error::other("only a node accepts connections"))?;
             let stream = TlsAcceptor::from(server).accept(io).await.map_err(|error| explain_to_node(oldest, error))?;
-            let hosts: Vec<_> = members.iter().map(|addr| host_of(addr)).collect();
             let Verifier { trust, wall_ms, .. } = built.verifier.as_ref();
-            let (mut proof, leaf) = trust.examine(stream.get_ref().1.peer_certificates().unwrap_or_default(), &hosts, wall_ms());
+            let (mut proof, leaf) = trust.examine(stream.get_ref().1.peer_certificates().unwrap_or_default(), wall_ms());
             if is_separate {
                 proof = Proof { caller: Caller::Anonymous, ..leaf.as_ref().map_or(proof, |leaf| leaf.as_client.clone()) };
             }

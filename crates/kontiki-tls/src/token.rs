@@ -60,10 +60,11 @@ impl UserToken {
         Ok(Content { key: issue::derive_key(seed, "user")?, expires_ms, authority: authority.to_vec() })
     }
 
-    /// Returns the key fingerprint and expiry that the cluster stores for this token.
+    /// Returns the key fingerprint, expiry and authority that the cluster stores for this token.
     pub fn key(&self) -> Result<UserKey, Error> {
-        let Content { key, expires_ms, .. } = self.read()?;
-        Ok(UserKey { fingerprint: Fingerprint(sha256(&key.subject_public_key_info())), expires_ms })
+        let Content { key, expires_ms, authority } = self.read()?;
+        let fingerprint = Fingerprint(sha256(&key.subject_public_key_info()));
+        Ok(UserKey { fingerprint, expires_ms, authority: issue::authority_id(&authority) })
     }
 
     /// Returns the authority's public key from the token, which is empty if the token has none.

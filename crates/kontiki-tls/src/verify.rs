@@ -14,7 +14,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kontiki_types::access::{Caller, Fingerprint, Proof, ROOT, check_user_name};
+use kontiki_types::access::{Caller, Proof, ROOT, check_user_name};
 use kontiki_types::limits::LOGIN_NAME_BYTES_MAX;
 use kontiki_types::{ClusterId, Error, StoreId};
 use rustls::crypto::CryptoProvider;
@@ -39,8 +39,8 @@ pub(crate) struct Trust {
     pub provider: Arc<CryptoProvider>,
     authorities: Vec<Parsed>,
     node_names: Vec<String>,
-    /// The fingerprint of the local public key, if this end of the connection is a node.
-    own_node: Option<Fingerprint>,
+    /// Whether this end of the connection is a node.
+    is_node: bool,
     /// The hosts in the local certificate, if this end of the connection is a node with certificate files.
     pub own_hosts: Vec<String>,
 }
@@ -60,11 +60,7 @@ impl Presented {
 }
 
 impl Trust {
-    pub(crate) fn new(
-        trusted: &[CertificateDer<'_>],
-        node_names: &[String],
-        own_node: Option<Fingerprint>,
-    ) -> Result<Self, Error> {
+    pub(crate) fn new(trusted: &[CertificateDer<'_>], node_names: &[String], is_node: bool) -> Result<Self, Error> {
         let provider = crate::provider::provider();
         let authorities: Vec<_> = trusted.iter().filter_map(|der| Parsed::from_der(der).ok()).collect();
         // An unreadable certificate in the trusted list is ignored, unless it may have issued another trusted authority. That
@@ -80,12 +76,12 @@ impl Trust {
         if authorities.is_empty() {
             return Err(config("there is no authority by which to recognise the nodes; give its certificate (--tls-ca) as well"));
         }
-        Ok(Self { provider, authorities, node_names: node_names.to_vec(), own_node, own_hosts: Vec::new() })
+        Ok(Self { provider, authorities, node_names: node_names.to_vec(), is_node, own_hosts: Vec::new() })
     }
 
-    /// Returns the public key of the first trusted authority that is derived from a cluster secret.
-    pub(crate) fn secret_authority(&self) -> Option<&[u8]> {
-        self.authorities.iter().find(|one| one.common_name == Some(authority_name(one.raw_key()))).map(Parsed::raw_key)
+    /// Returns the public keys of the trusted authorities that are derived from a cluster secret, newest first.
+    pub(crate) fn secret_authorities(&self) -> impl Iterator<Item = &[u8]> {
+        self.authorities.iter().filter(|one| one.common_name == Some(authority_name(one.raw_key()))).map(Parsed::raw_key)
     }
 
     /// Returns the earliest `date` of the certificates in a chain, including its authorities.
@@ -105,9 +101,9 @@ impl Trust {
         first_valid(&self.paths(&presented)?, |path| self.check_node_path(path, hosts, now_ms))
     }
 
-    /// Returns the identity that a client has proven by holding the private key of this chain's leaf. `hosts` are the hosts of
-    /// the cluster's members.
-    pub(crate) fn examine(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> (Proof, Option<Leaf>) {
+    /// Returns the identity that a client has proven by holding the private key of this chain's leaf. Naming a member's host
+    /// makes no node, because other services have certificates for the same hosts.
+    pub(crate) fn examine(&self, chain: &[CertificateDer<'_>], now_ms: u64) -> (Proof, Option<Leaf>) {
         let Ok(presented) = Presented::read(chain) else { return (Proof::of(Caller::Anonymous), None) };
         let leaf = &presented.leaf;
         let key = presented.leaf.fingerprint();
@@ -116,7 +112,7 @@ impl Trust {
         }
 
         let as_node = |path: &Path<'_>| {
-            self.check_node_path(path, hosts, now_ms)?;
+            self.check_node_path(path, &[], now_ms)?;
             let store = leaf.uris.iter().find_map(|uri| ClusterId::parse(uri.strip_prefix(STORE_URI)?)).map(|id| StoreId(id.0));
             let flaw = path.check_dates(now_ms, 0).err().map(|why| format!("the certificate {why}"));
             Ok(Proof { flaw, until_ms: Some(path.expires_ms() + GRACE_MS), ..Proof::of(Caller::Node { key, store }) })
@@ -128,7 +124,7 @@ impl Trust {
             Ok(Proof { until_ms: Some(path.expires_ms()), ..Proof::of(Caller::Certified(self.user_names(path)?)) })
         };
 
-        let is_meant_as_node = (self.is_own(leaf) || self.names_of_node(leaf, hosts).next().is_some())
+        let is_meant_as_node = self.names_of_node(leaf, &[]).next().is_some()
             && leaf.extensions.as_ref().is_ok_and(|extensions| is_for(extensions, Usage::Server));
         let flawed = |why: String, until_ms: Option<u64>| Proof {
             flaw: Some(format!("the caller's certificate {why}")),
@@ -157,11 +153,7 @@ impl Trust {
             name.len() <= LOGIN_NAME_BYTES_MAX && used.any(|path| self.check_role_name(path, name, name == ROOT).is_ok())
         };
         let common_name = leaf.common_name.clone().filter(is_allowed);
-        let is_node_by_host = matches!(proof.caller, Caller::Node { .. })
-            && self.node_names.is_empty()
-            && !self.is_own(leaf)
-            && !leaf.hosts.iter().any(|host| host == NODE_HOST);
-        (proof, Some(Leaf { common_name, as_client, is_node_by_host }))
+        (proof, Some(Leaf { common_name, as_client }))
     }
 
     /// Returns whether the chain's names would identify a node to a client that connects to one of `hosts`.
@@ -170,8 +162,8 @@ impl Trust {
     }
 
     #[cfg(test)]
-    pub(crate) fn prove(&self, chain: &[CertificateDer<'_>], hosts: &[&str], now_ms: u64) -> Proof {
-        self.examine(chain, hosts, now_ms).0
+    pub(crate) fn prove(&self, chain: &[CertificateDer<'_>], now_ms: u64) -> Proof {
+        self.examine(chain, now_ms).0
     }
 
     /// Checks that a chain is trusted for a usage, regardless of its names.
@@ -190,18 +182,20 @@ impl Trust {
     }
 
     fn check_node_path(&self, path: &Path<'_>, hosts: &[&str], now_ms: u64) -> Result<(), String> {
-        path.check_dates(now_ms, if self.own_node.is_some() { GRACE_MS } else { 0 })?;
+        path.check_dates(now_ms, if self.is_node { GRACE_MS } else { 0 })?;
         path.check(Usage::Server)?;
         let leaf = path.certificates[0];
-        if self.is_own(leaf) {
-            return Ok(());
-        }
         let as_node: Vec<_> = self.names_of_node(leaf, hosts).collect();
         if !as_node.is_empty() {
             return first_valid(&as_node, |name| self.check_role_name(path, name, true));
         }
         let names = leaf.names().take(USER_NAMES_MAX).map(|name| quoted(name)).collect::<Vec<_>>().join(", ");
-        Err(if self.node_names.is_empty() {
+        Err(if self.node_names.is_empty() && hosts.is_empty() {
+            format!(
+                "names {names}, and nothing says that this marks a node; give all nodes --node-names with the names that only they \
+                 have, such as 'db*.example.com', or issue certificates with the DNS name {NODE_HOST}"
+            )
+        } else if self.node_names.is_empty() {
             format!(
                 "has no subjectAltName for {}, and names {names}; connect by a host that it lists, or give --node-names",
                 hosts.join(", ")
@@ -211,17 +205,11 @@ impl Trust {
         })
     }
 
-    /// Returns whether the certificate has this node's own key and `node_names` is empty. Such a certificate identifies a node
-    /// regardless of its names.
-    fn is_own(&self, leaf: &Parsed) -> bool {
-        self.node_names.is_empty() && self.own_node == Some(leaf.fingerprint())
-    }
-
-    /// Returns the names in a certificate that identify it as a node's.
+    /// Returns the names in a certificate that identify it as a node's. `hosts` are those at which its holder was called.
     fn names_of_node<'a>(&'a self, leaf: &'a Parsed, hosts: &'a [&str]) -> impl Iterator<Item = &'a String> {
         let by_pattern = leaf.names().filter(|name| self.node_names.iter().any(|pattern| matches(pattern, name)));
-        let is_member = move |name: &&String| *name == NODE_HOST || hosts.iter().any(|host| covers(name, host));
-        by_pattern.chain(leaf.hosts.iter().filter(|_| self.node_names.is_empty()).filter(is_member))
+        let is_called = move |name: &&String| *name == NODE_HOST || hosts.iter().any(|host| covers(name, host));
+        by_pattern.chain(leaf.hosts.iter().filter(|_| self.node_names.is_empty()).filter(is_called))
     }
 
     /// Returns the user names that a certificate may authenticate as. It authenticates as `root` only if its common name is

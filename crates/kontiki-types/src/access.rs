@@ -24,7 +24,7 @@ pub use grant::{Grant, Right};
 pub use need::Need;
 pub use policy::{Facts, Policy, Subject};
 pub use report::{AccessStatus, AuditRow, EXPIRY_WARNING_MS, Keyless, Refusal, Refusals, Users, relative_time};
-pub use rules::{Mode, Rules, RulesHead, User, UserKey};
+pub use rules::{AuthorityId, Mode, Rules, RulesHead, User, UserKey, authorities_of, set_authorities};
 
 #[cfg(test)]
 mod tests;

@@ -49,6 +49,7 @@ pub(crate) fn give_files(server: &mut Server, folder: &Path, name: &str) {
     {
         server.add(flag, &folder.join(file).to_string_lossy());
     }
+    server.add("--node-names", "n1,n2,n3,n4,n5,node.kontiki.internal");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,7 +59,8 @@ async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
     let http = free_addr();
     let make =
         "authority ca; authority other; issue n1 ca 10 $host; age n1 ca 10; issue n2 ca 7 $host; issue n3 ca 99 $host; issue n4 other 99 $host
-        issue root ca 99; issue ann ca 99 extendedKeyUsage=clientAuth; issue root_foreign other 99; issue root_expired ca 0";
+        issue root ca 99; issue ann ca 99 extendedKeyUsage=clientAuth; issue root_foreign other 99; issue root_expired ca 0
+        issue wiki ca 99 $host";
     shell(&cluster, make).await.expect_ok();
     (1..=3).for_each(|id| give_files(cluster.node(id), &folder, &format!("n{id}")));
     cluster.node(1).set("--http", &http);
@@ -71,6 +73,7 @@ async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
         ("kontiki --tls-ca other.crt get k", "is signed by `ca`, which is not trusted"),
         ("as root_foreign put k v", "the caller's certificate is signed by `ca`, which is not trusted"),
         ("as root_expired put k v", "the caller's certificate expired"),
+        ("as wiki get k", "the certificate names `wiki`, which is not a user"),
         ("as ann get k", "the certificate names `ann`, which is not a user"),
         ("as root user add ann --no-token; as root user grant ann read; as ann put k v", "ann may not write `k`"),
         ("as ann status", "it lacks observe"),
@@ -169,7 +172,11 @@ async fn the_secret_is_changed_under_load_and_recovery_keeps_the_users() {
         cluster.client_with(ClientOptions { secret: Some((&both).into()), timeout: DEADLINE, ..Default::default() }).await;
     let load = Load::of(client.clone(), client).await;
     let (token, _) = load.client.add_user("early", None).await.unwrap();
+    let mut later = None;
     for (secret, id) in [&both, &new].into_iter().flat_map(|secret| (1..=3).map(move |id| (secret, id))) {
+        if (secret, id) == (&new, 1) {
+            later = Some(load.client.add_user("later", None).await.unwrap().0);
+        }
         cluster.node(id).stop().await;
         cluster.node(id).set_env("KONTIKI_SECRET", secret);
         cluster.node(id).start();
@@ -178,12 +185,16 @@ async fn the_secret_is_changed_under_load_and_recovery_keeps_the_users() {
     }
     load.end().await;
     shell(&cluster, &format!("KONTIKI_SECRET={old} kontiki get k")).await.expect_failure(6, &["which is not trusted"]);
-    // An access token stays valid after the cluster secret changes. Its client only needs to trust the new certificate authority.
+    // A token ends with its secret, even if its client trusts the new certificate authority.
     let early = format!(
         "KONTIKI_SECRET={new} kontiki cert ca > new.crt; KONTIKI_TOKEN={} kontiki --tls-ca new.crt get k",
         token.expose()
     );
-    shell(&cluster, &early).await.expect_failure(6, &["early may not read"]);
+    shell(&cluster, &early).await.expect_failure(6, &["issued under a secret that is no longer in use"]);
+    let listed = shell(&cluster, &format!("KONTIKI_SECRET={new} kontiki user list")).await.expect_ok();
+    assert_eq!(listed.matches("of a former secret").count(), 1, "{listed}");
+    let later = format!("KONTIKI_TOKEN={} kontiki get k", later.expect("it was issued").expose());
+    shell(&cluster, &later).await.expect_failure(6, &["later may not read"]);
     assert!(cluster.nodes().iter().all(|node| !node.log_text().contains("kontiki_secret_")));
 
     let add =
@@ -202,6 +213,43 @@ async fn the_secret_is_changed_under_load_and_recovery_keeps_the_users() {
     again.ready().await.unwrap();
     shell(&cluster, "kontiki --token-file token put k v").await.expect_ok();
     shell(&cluster, "kontiki --token-file token get k").await.expect_failure(6, &["ann may not read"]);
+    shell(&cluster, &early).await.expect_failure(6, &["no longer in use"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_from_a_lower_level_ends_with_its_secret_also_in_a_restored_cluster() {
+    let mut cluster = Cluster::prepare(1, Cuts::Even(1));
+    let [old, new] = [(); 2].map(|()| Secret::generate().unwrap());
+    cluster.node(1).set_env("KONTIKI_SECRET", old.expose());
+    cluster.node(1).set("--level-max", "17");
+    cluster.start_all();
+    cluster.all_ready().await;
+    let root = cluster.client_with(ClientOptions { secret: Some(old.clone()), timeout: DEADLINE, ..Default::default() }).await;
+    let (token, _) = root.add_user("ann", None).await.unwrap();
+    let authority = async || root.users().await.unwrap().users["ann"].keys[0].authority;
+    assert_eq!(authority().await, None, "an older program could not read it");
+
+    cluster.node(1).stop().await;
+    cluster.node(1).remove("--level-max");
+    cluster.node(1).start();
+    until("the token is bound", async || authority().await == token.key().unwrap().authority).await;
+    let backup = format!("KONTIKI_SECRET={} kontiki backup --to backup", old.expose());
+    shell(&cluster, &format!("{backup}; kontiki restore --from backup --data restored")).await.expect_ok();
+
+    cluster.node(1).stop().await;
+    let restored = cluster.folder().join("restored");
+    cluster.node(1).remove("--members");
+    cluster.node(1).set("--data", &restored.to_string_lossy());
+    for (secret, words) in [(new, "no longer in use"), (old, "ann may not read")] {
+        cluster.node(1).set_env("KONTIKI_SECRET", secret.expose());
+        cluster.node(1).start();
+        cluster.all_ready().await;
+        std::fs::write(cluster.folder().join("ca.crt"), secret.authority_pem().unwrap()).unwrap();
+        shell(&cluster, &format!("KONTIKI_TOKEN={} kontiki --tls-ca ca.crt get k", token.expose()))
+            .await
+            .expect_failure(6, &[words]);
+        cluster.node(1).stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 use std::hint::black_box;
 
 use kontiki_bench::Failure;
-use kontiki_types::access::{Caller, Facts, Fingerprint, Need, Policy, Right, Rules, User, UserKey};
+use kontiki_types::access::{AuthorityId, Caller, Facts, Fingerprint, Need, Policy, Right, Rules, User, UserKey};
 use kontiki_types::limits::USER_GRANTS_MAX;
 use kontiki_types::{Bytes, Epoch, NamespaceId, NodeId, Op, StoreId, Write, key};
 
@@ -26,12 +26,17 @@ impl Facts for NoFacts {
     fn is_own(&self, _: Fingerprint) -> bool {
         false
     }
+
+    fn trusts(&self, _: AuthorityId) -> bool {
+        true
+    }
 }
 
 pub(super) fn judge() -> Result<Box<dyn Operation>, Failure> {
     let user = |number: u8| {
         let grants = (0..USER_GRANTS_MAX).map(|at| Right::Write.on_prefix(format!("team/{at}/"))).collect();
-        (number.to_string(), User { keys: vec![UserKey { fingerprint: Fingerprint([number; 32]), expires_ms: None }], grants })
+        let key = UserKey { fingerprint: Fingerprint([number; 32]), expires_ms: None, authority: None };
+        (number.to_string(), User { keys: vec![key], grants })
     };
     let policy = Policy::new(Rules { users: (0..USERS).map(user).collect(), ..Rules::default() });
     let caller = Caller::Key(Fingerprint([USERS - 5; 32]));

@@ -19,12 +19,12 @@ use super::{MANIFEST, PROGRESS, WRITER};
 use crate::error::{bad_file, internal};
 use crate::store::{Location, local};
 
-/// The end of the error about a format that this program does not know.
-pub(crate) const TOO_NEW: &str = "use a newer one";
 /// The default cluster name.
 const DEFAULT_NAME: &str = "kontiki";
 /// The newest supported backup format.
-const FORMAT: u32 = 8;
+const FORMAT: u32 = 9;
+/// The format of a backup in which the key of a token has an authority.
+const FORMAT_WITH_AUTHORITIES: u32 = 9;
 /// The format of a backup that holds only the changes of a pinned (etcd-compatible) namespace.
 const FORMAT_WITH_PINNED_CHANGES: u32 = 8;
 /// The format of a backup with etcd's accounts and roles, or with the quota `total_bytes`.
@@ -180,7 +180,8 @@ impl Manifest {
     #[must_use]
     pub(crate) fn with_users(mut self, users: Option<Users>) -> Self {
         if let Some(users) = users.filter(|users| users.mode == Mode::Closed || !users.users.is_empty()) {
-            self.format = self.format.max(FORMAT_WITH_TENANTS);
+            let has_authorities = users.users.values().flat_map(|user| &user.keys).any(|key| key.authority.is_some());
+            self.format = self.format.max(if has_authorities { FORMAT_WITH_AUTHORITIES } else { FORMAT_WITH_TENANTS });
             self.rules = Some(users.into());
         }
         self
@@ -402,7 +403,7 @@ fn unseal<T: DeserializeOwned>(path: &Location, bytes: Vec<u8>) -> Result<(T, u3
     // Check the format first, because a newer program may have written different fields.
     let format = serde_json::from_str::<Formatted>(json).map_err(|error| damaged(&error.to_string()))?.format;
     if format > FORMAT {
-        return Err(bad_file(format!("{path} has format {format}, this program knows {FORMAT}; {TOO_NEW}")));
+        return Err(bad_file(format!("{path} has format {format}, this program knows {FORMAT}; use a newer one")));
     }
     let document = serde_json::from_str(json).map_err(|error| damaged(&error.to_string()))?;
     Ok((document, crc32fast::hash(json.as_bytes())))

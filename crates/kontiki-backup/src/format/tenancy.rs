@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kontiki_types::access::{Fingerprint, Grant, Mode, Right, Rules, User, UserKey, Users};
+use kontiki_types::access::{AuthorityId, Fingerprint, Grant, Mode, Right, Rules, User, UserKey, Users};
 use kontiki_types::logins::{Account, Logins, Password, Permission};
 use kontiki_types::namespace::{Namespace, Quotas};
 use kontiki_types::{NamespaceId, NodeId};
@@ -99,7 +99,12 @@ struct SavedKey {
     #[serde(with = "as_hex")]
     sha256: [u8; 32],
     expires_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    authority: Option<SavedAuthority>,
 }
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SavedAuthority(#[serde(with = "as_hex")] [u8; 8]);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -114,7 +119,11 @@ struct SavedGrant {
 
 impl From<Users> for SavedRules {
     fn from(all: Users) -> Self {
-        let key = |key: UserKey| SavedKey { sha256: key.fingerprint.0, expires_ms: key.expires_ms };
+        let key = |key: UserKey| SavedKey {
+            sha256: key.fingerprint.0,
+            expires_ms: key.expires_ms,
+            authority: key.authority.map(|id| SavedAuthority(id.0)),
+        };
         let grant = |grant: Grant| SavedGrant {
             right: grant.right(),
             namespace: grant.namespace().map(|id| id.0),
@@ -131,7 +140,11 @@ impl From<Users> for SavedRules {
 
 impl From<&SavedRules> for Rules {
     fn from(saved: &SavedRules) -> Self {
-        let key = |key: &SavedKey| UserKey { fingerprint: Fingerprint(key.sha256), expires_ms: key.expires_ms };
+        let key = |key: &SavedKey| UserKey {
+            fingerprint: Fingerprint(key.sha256),
+            expires_ms: key.expires_ms,
+            authority: key.authority.map(|id| AuthorityId(id.0)),
+        };
         let grant = |SavedGrant { right, namespace, prefix }: &SavedGrant| {
             let grant = if prefix.is_empty() { right.everywhere() } else { right.on_prefix(Bytes::copy_from_slice(prefix)) };
             namespace.map_or(grant.clone(), |id| grant.within(NamespaceId(id)))

@@ -180,10 +180,10 @@ fn what_is_no_backup_or_newer_is_named() {
     assert!(open(folder.path()).expect_err("empty").message().contains("is not a backup"));
     Progress::start(Manifest::new(CLUSTER, Version(1), None, vec![])).save(folder.path()).expect("saves");
     assert!(open(folder.path()).expect_err("begun").message().contains("was interrupted"));
-    let json = "{ \"format\": 9, \"what\": \"of later\" }\n";
+    let json = "{ \"format\": 10, \"what\": \"of later\" }\n";
     let sealed = format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()));
     std::fs::write(folder.path().join("MANIFEST"), sealed).expect("writable");
-    assert!(open(folder.path()).expect_err("newer").message().contains("has format 9, this program knows 8"));
+    assert!(open(folder.path()).expect_err("newer").message().contains("has format 10, this program knows 9"));
 }
 
 #[test]

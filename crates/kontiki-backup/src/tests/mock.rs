@@ -71,7 +71,7 @@ impl Mock {
             loop {
                 let mut stream: Box<dyn Io> = Box::new(listener.accept().await.expect("a connection").0);
                 if let Some(tls) = &tls {
-                    let Ok((secured, _)) = tls.accept(stream, Vec::new()).await else { continue };
+                    let Ok((secured, _)) = tls.accept(stream).await else { continue };
                     stream = secured;
                 }
 

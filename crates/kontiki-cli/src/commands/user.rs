@@ -113,8 +113,14 @@ fn find_key(all: &Users, name: &str, typed: &str) -> Result<Fingerprint, Failure
     keys.find(|key| key.to_string().eq_ignore_ascii_case(typed.trim())).ok_or_else(missing)
 }
 
+/// Returns whether a token was issued under another secret than the cluster's newest.
+fn is_of_former_secret(key: &UserKey, all: &Users) -> bool {
+    key.authority.is_some() && key.authority != kontiki_tls::authority_id(&all.authority)
+}
+
 fn list(all: &Users, roles: &Roles, names: &Namespaces, output: Output) -> Result<(), Stop> {
     let key = |key: &UserKey| match key.expires_ms {
+        _ if is_of_former_secret(key, all) => format!("{} (of a former secret)", key.fingerprint),
         Some(end) if end <= all.now_ms => format!("{} (expired)", key.fingerprint),
         Some(end) => format!("{} (expires {})", key.fingerprint, relative_time(end, all.now_ms)),
         None => key.fingerprint.to_string(),

@@ -98,7 +98,7 @@ server_settings! {
     /// Oldest TLS version that etcd clients may use, 1.2 or 1.3; all other ports require 1.3 [default: 1.2]
     #[arg(long, env = "KONTIKI_ETCD_TLS_MIN_VERSION", hide_env_values = true, value_name = "VERSION")]
     pub etcd_tls_min_version: Option<String> => SettingValue or "etcd-tls-min-version",
-    /// Origins of the web pages that may call --etcd from a browser: URL,... or none [default: *, as in etcd]
+    /// Origins of the web pages that may call --etcd from a browser: URL,..., * or none [default: none]
     #[arg(long, env = "KONTIKI_ETCD_CORS", hide_env_values = true, value_name = "ORIGINS")]
     pub etcd_cors: Option<String> => SettingList or "etcd-cors",
     /// Time after which the unused token of an etcd client expires [default: 5m]
@@ -289,7 +289,7 @@ pub struct CredentialArgs {
     /// Trusted CA certificates in PEM
     #[arg(long, global = true, env = "KONTIKI_TLS_CA", hide_env_values = true, value_name = "FILE", value_hint = FilePath)]
     pub tls_ca: Option<OsString>,
-    /// Name patterns that identify a certificate as a node's, such as '*.kv.example' [default: the hosts of the nodes' addresses]
+    /// Name patterns that identify a certificate as a node's, such as '*.kv.example' [default: node.kontiki.internal; for a client, also the host that it calls]
     #[arg(long, global = true, env = "KONTIKI_NODE_NAMES", hide_env_values = true, value_name = "PATTERNS")]
     pub node_names: Vec<String>,
     /// File with the cluster's secret, instead of certificates; a client that has the secret is root. Alternatively, put the

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kontiki_types::access::{
-    AccessChange, AccessStatus, AuditRow, Fingerprint, Grant, Keyless, Mode, Refusal, Refusals, Right, User, UserKey, Users,
+    AccessChange, AccessStatus, AuditRow, AuthorityId, Fingerprint, Grant, Keyless, Mode, Refusal, Refusals, Right, User,
+    UserKey, Users,
 };
 use kontiki_types::{Level, NamespaceId, NodeId, Reject};
 
@@ -66,12 +67,14 @@ fn fingerprint(wire: &[u8]) -> Result<Fingerprint, Reject> {
     wire.try_into().map(Fingerprint).map_err(wrong)
 }
 
-fn key_to(UserKey { fingerprint, expires_ms }: UserKey) -> v1::UserKey {
-    v1::UserKey { fingerprint: Bytes::copy_from_slice(&fingerprint.0), expires_ms }
+fn key_to(UserKey { fingerprint, expires_ms, authority }: UserKey) -> v1::UserKey {
+    let authority = authority.map(|id| u64::from_be_bytes(id.0));
+    v1::UserKey { fingerprint: Bytes::copy_from_slice(&fingerprint.0), expires_ms, authority }
 }
 
 fn key(wire: v1::UserKey) -> Result<UserKey, Reject> {
-    Ok(UserKey { fingerprint: fingerprint(&wire.fingerprint)?, expires_ms: wire.expires_ms })
+    let authority = wire.authority.map(|id| AuthorityId(id.to_be_bytes()));
+    Ok(UserKey { fingerprint: fingerprint(&wire.fingerprint)?, expires_ms: wire.expires_ms, authority })
 }
 
 impl From<AccessChange> for Change {
@@ -79,9 +82,10 @@ impl From<AccessChange> for Change {
         match change {
             AccessChange::AddUser { user, key } => Self::AddUser(UserAndKey { user, key: key.map(key_to) }),
             AccessChange::RemoveUser { user } => Self::RemoveUser(user),
-            AccessChange::RemoveKey { user, key } => {
-                Self::RemoveKey(UserAndKey { user, key: Some(key_to(UserKey { fingerprint: key, expires_ms: None })) })
-            }
+            AccessChange::RemoveKey { user, key } => Self::RemoveKey(UserAndKey {
+                user,
+                key: Some(key_to(UserKey { fingerprint: key, expires_ms: None, authority: None })),
+            }),
             AccessChange::Grant { user, grants } => Self::Grant(UserAndGrants { user, grants: grants_to(&grants) }),
             AccessChange::Revoke { user, grants } => Self::Revoke(UserAndGrants { user, grants: grants_to(&grants) }),
             AccessChange::SetMode { mode, force } => Self::SetMode(SetMode { mode: mode_to(mode), force }),

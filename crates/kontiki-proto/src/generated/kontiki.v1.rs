@@ -2492,6 +2492,10 @@ pub struct UserKey {
     /// When the key expires, in ms since the Unix epoch. If absent, it never does.
     #[prost(uint64, optional, tag = "2")]
     pub expires_ms: ::core::option::Option<u64>,
+    /// The first 8 bytes of the SHA-256 of the public key of a secret's authority, big endian. Nodes accept the key only while they
+    /// trust that authority. If absent, a cluster that has a secret fills in that of its newest.
+    #[prost(fixed64, optional, tag = "3")]
+    pub authority: ::core::option::Option<u64>,
 }
 /// One user.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -8939,6 +8943,9 @@ pub struct Lifetime {
     /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
+    /// How much of `ttl_ms` is left now. May be absent if the key has been changed since `version`.
+    #[prost(uint64, optional, tag = "4")]
+    pub left_ms: ::core::option::Option<u64>,
     /// A TTL or a lease.
     #[prost(oneof = "lifetime::End", tags = "2, 3")]
     pub end: ::core::option::Option<lifetime::End>,

@@ -381,11 +381,6 @@ impl NodeOptions {
         self
     }
 
-    /// Returns all node addresses that appear in the options.
-    pub(crate) fn node_addrs(&self) -> Vec<String> {
-        self.members.iter().map(|(_, addr)| addr).chain(&self.join).chain(&self.advertise).cloned().collect()
-    }
-
     /// The name of a cluster that this node creates.
     pub(crate) fn new_cluster_name(&self) -> &str {
         if self.cluster_name.is_empty() { DEFAULT_CLUSTER_NAME } else { &self.cluster_name }

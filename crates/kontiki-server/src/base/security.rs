@@ -21,8 +21,8 @@ pub struct SecurityOptions {
     /// The node's certificate and private key, and the certificate authorities that it trusts. If a secret is given too, the node
     /// presents this certificate (if any), and trusts both these authorities and the secret.
     pub certificates: Option<Certificates>,
-    /// Name patterns that identify a certificate as a node's, such as `*.kv.example`. By default, a certificate is a node's
-    /// if it is valid as a server certificate for a member's host.
+    /// Name patterns that identify a certificate as a node's, such as `*.kv.example`. A node with a certificate of its own needs them,
+    /// unless the nodes' certificates name `node.kontiki.internal`.
     pub node_names: Vec<String>,
     /// Serve `/metrics` to unauthenticated callers, even if the cluster requires authentication. Default false.
     pub http_open: bool,

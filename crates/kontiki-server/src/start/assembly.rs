@@ -282,7 +282,7 @@ impl Assembled {
 
         if options.network {
             let services = grpc::Services::new(this.clone(), client.clone(), links.peers.clone())?;
-            let acceptor = acceptor(this.access.guard.clone(), this, options);
+            let acceptor = acceptor(this.access.guard.clone(), this);
             let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
             let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting.clone());
             this.problems.monitor_port(incoming.limit.clone());

@@ -106,15 +106,9 @@ fn expiry(this: &ThisNode, guard: &dyn Guard) -> Option<Problem> {
 }
 
 /// Logs who gets more permissions than the operator may expect.
-fn warn_of_exposure(NodeOptions { etcd, security, .. }: &NodeOptions, this: &ThisNode) {
+fn warn_of_exposure(NodeOptions { etcd, .. }: &NodeOptions, this: &ThisNode) {
     if etcd.is_open && !this.access.has_logins() {
         tracing::warn!("--etcd-open lets etcd clients without credentials make every call until `etcdctl auth enable`");
-    }
-    if etcd.certificates.is_none() && security.certificates.is_some() && security.node_names.is_empty() {
-        tracing::warn!(
-            "an etcd client's certificate that names a member's host may count as a node's; set --node-names, or give the etcd \
-             port its own certificates (docs/etcd/security.md)"
-        );
     }
 }
 
@@ -129,7 +123,7 @@ fn tuning(NodeOptions { etcd, security, .. }: &NodeOptions, more_urls: Vec<Strin
     tuning.txn_ops_max = at_most("the operations of an etcd transaction", etcd.txn_ops_max, PINNED_RAISED_OPS_MAX);
     tuning.request_bytes_max = at_most("the bytes of an etcd request", etcd.request_bytes_max, PINNED_RAISED_BYTES_MAX);
     tuning.kept_revisions = etcd.kept_revisions;
-    tuning.origins = etcd.origins.clone().filter(|origins| !origins.iter().any(|origin| origin == "*"));
+    tuning.origins = etcd.origins.clone();
     tuning.more_urls = more_urls;
     tuning.follows_etcd = etcd.follows_etcd();
     tuning.has_peer_tls = security.has_credentials();
@@ -182,7 +176,7 @@ pub(super) fn start(
     for ((listener, _), (_, served)) in listeners.into_iter().zip(listens) {
         let share = if served.is_monitoring_only { reserved / for_metrics } else { (places - reserved) / for_api };
         let is_tls_only = served.scheme == Scheme::Https;
-        let acceptor = acceptor(guard.clone(), this, options).map(|acceptor| Acceptor { is_tls_only, ..acceptor });
+        let acceptor = acceptor(guard.clone(), this).map(|acceptor| Acceptor { is_tls_only, ..acceptor });
         let connections = Incoming::new(listener, acceptor, share, this.aborting.clone());
         this.problems.monitor_port(connections.limit.clone());
         incoming.push(connections.into_stream().map_ok(move |connection| (connection, served)).boxed());

@@ -198,8 +198,7 @@ impl Member {
 fn http_acceptor(env: &Env, options: &NodeOptions, sockets: &Sockets) -> Result<Option<Acceptor>, Error> {
     let addrs = [advertised(options, None, &sockets.addr)].into_iter().chain(options.http_listen.clone()).collect();
     let guard = options.security.guard(env, StoreId::default(), addrs, "http/1.1")?;
-    let members = options.node_addrs();
-    let acceptor = guard.map(|guard| Acceptor::new(guard, Box::new(move || members.clone()), env.wall_ms.clone()));
+    let acceptor = guard.map(|guard| Acceptor::new(guard, env.wall_ms.clone()));
     Ok(acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.http, ..acceptor }))
 }
 

@@ -59,13 +59,9 @@ impl Sockets {
 }
 
 /// Returns the TLS acceptor for a port of a running node, if the node uses TLS.
-pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode, options: &NodeOptions) -> Option<Acceptor> {
-    let of = this.clone();
+pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode) -> Option<Acceptor> {
     let clock = this.clone();
-    let mut told = options.node_addrs();
-    told.push(this.own.info().addr);
-    let members = Box::new(move || [of.map.others(of.node), told.clone()].concat());
-    Some(Acceptor { access: Some(this.access.clone()), ..Acceptor::new(guard?, members, Arc::new(move || clock.wall_ms())) })
+    Some(Acceptor::new(guard?, Arc::new(move || clock.wall_ms())))
 }
 
 async fn listen(env: &Env, option: &str, address: &str) -> Result<(Box<dyn Listener>, String), Error> {

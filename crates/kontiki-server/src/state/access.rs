@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use kontiki_tls::{Guard, Leaf, Own};
-use kontiki_types::access::{Fingerprint, Mode, Policy, ROOT};
+use kontiki_tls::{Guard, Own};
+use kontiki_types::access::{Mode, Policy};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
@@ -107,21 +107,6 @@ impl Access {
     /// Returns the credential that the node presents.
     pub(crate) fn own(&self) -> Own {
         self.guard.as_ref().map(|guard| guard.own()).unwrap_or_default()
-    }
-
-    /// Returns whether a certificate that names a member's host is an application's: it also names an etcd user, and no member has
-    /// used its key. A node whose own certificate names a user cannot tell. Such nodes therefore accept each other's renewed
-    /// certificates, and the cluster keeps the quorum that it needs to register the new keys.
-    pub(crate) fn is_application(&self, key: Fingerprint, leaf: &Leaf) -> bool {
-        let policy = self.policy();
-        let logins = policy.logins();
-        let head = &policy.rules().head;
-        let is_user = |name: &String| name != ROOT && logins.accounts.contains_key(name);
-        leaf.is_node_by_host
-            && logins.enabled
-            && leaf.common_name.as_ref().is_some_and(is_user)
-            && !head.node_keys.values().flatten().chain(head.revoked.keys()).any(|used| *used == key)
-            && !self.guard.as_ref().and_then(|guard| guard.common_name()).as_ref().is_some_and(is_user)
     }
 
     /// Enforces these rules from now on, if they are newer.

@@ -14,7 +14,9 @@ mod namespaces;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_types::access::{ANONYMOUS, AccessStatus, Caller, Facts, Fingerprint, Mode, Need, OnBehalf, Policy, Rules, Subject};
+use kontiki_types::access::{
+    ANONYMOUS, AccessStatus, AuthorityId, Caller, Facts, Fingerprint, Mode, Need, OnBehalf, Policy, Rules, Subject,
+};
 use kontiki_types::{CallError, Denial, Denied, NodeId, StoreId};
 use tokio::time::timeout;
 
@@ -49,6 +51,10 @@ impl Facts for Authorizer {
 
     fn is_own(&self, key: Fingerprint) -> bool {
         self.access.own().key == Some(key)
+    }
+
+    fn trusts(&self, authority: AuthorityId) -> bool {
+        self.access.guard.as_ref().is_some_and(|guard| guard.trusts(authority))
     }
 }
 

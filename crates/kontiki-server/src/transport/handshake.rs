@@ -47,11 +47,7 @@ async fn refuse_plaintext(mut io: Box<dyn Io>) -> io::Result<u64> {
 /// Performs the server side of the handshakes on one port.
 pub(crate) struct Acceptor {
     pub guard: Arc<dyn Guard>,
-    /// Returns the members' current addresses.
-    pub members: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// The access rules, unless the port is opened before the node has any.
-    pub access: Option<Arc<Access>>,
     /// Whether the port refuses plaintext.
     pub is_tls_only: bool,
     /// When a warning was last logged about a node whose certificate has expired but is in its grace period.
@@ -72,20 +68,8 @@ fn is_due(warned: &Mutex<Option<Instant>>) -> bool {
 
 impl Acceptor {
     /// Creates an acceptor that allows both TLS and plaintext.
-    pub(crate) fn new(
-        guard: Arc<dyn Guard>,
-        members: Box<dyn Fn() -> Vec<String> + Send + Sync>,
-        wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    ) -> Self {
-        Self {
-            guard,
-            members,
-            wall_ms,
-            access: None,
-            is_tls_only: false,
-            warned_of_grace: Mutex::default(),
-            warned_of_refusal: Mutex::default(),
-        }
+    pub(crate) fn new(guard: Arc<dyn Guard>, wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>) -> Self {
+        Self { guard, wall_ms, is_tls_only: false, warned_of_grace: Mutex::default(), warned_of_refusal: Mutex::default() }
     }
 
     /// Performs the handshake, and returns the connection and how long its certificate remains valid. Returns `None` if the
@@ -95,7 +79,7 @@ impl Acceptor {
             let mut io = Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, io));
             let is_tls = *io.fill_buf().await.ok()?.first()? == TLS_FIRST_BYTE;
             let done = if is_tls {
-                self.guard.accept_with_leaf(io, (self.members)()).await
+                self.guard.accept_with_leaf(io).await
             } else if self.is_tls_only {
                 let _ = timeout(REFUSAL_TIMEOUT, refuse_plaintext(io)).await;
                 Err(io::Error::new(io::ErrorKind::PermissionDenied, "the caller speaks plaintext; give it an https:// address"))
@@ -113,13 +97,7 @@ impl Acceptor {
             done.ok()
         };
 
-        let (io, mut proof, leaf) = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
-        if let (Caller::Node { key, .. }, Some(leaf), Some(access)) = (&proof.caller, &leaf, &self.access)
-            && access.is_application(*key, leaf)
-        {
-            proof = leaf.as_client.clone();
-        }
-
+        let (io, proof, leaf) = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
         if let (Caller::Node { .. }, Some(flaw)) = (&proof.caller, &proof.flaw)
             && is_due(&self.warned_of_grace)
         {

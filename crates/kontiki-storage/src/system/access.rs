@@ -2,7 +2,7 @@
 //! builds the conditions and operations that change them.
 
 use bytes::Bytes;
-use kontiki_types::access::{AuditRow, Mode, Policy, Rules, RulesHead, User};
+use kontiki_types::access::{AuditRow, Mode, Policy, Rules, RulesHead, User, authorities_of, set_authorities};
 use kontiki_types::limits::{AUDIT_ROWS_MAX, FORMER_NAMES_MAX, FORMER_PINNED_NAMES_MAX};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, Namespaces, Quotas};
@@ -41,7 +41,7 @@ pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>,
         return Ok(None);
     }
     let name = |key: &[u8]| String::from_utf8_lossy(&key[key::NAMESPACE_PREFIX_BYTES + USER.len()..]).into_owned();
-    let users = rows(reader, prefixed(USER), at)?.into_iter().map(|row| Ok((name(&row.key), decode(&row)?)));
+    let users = rows(reader, prefixed(USER), at)?.into_iter().map(|row| Ok((name(&row.key), user(&row)?)));
     let rules = Rules { head, users: users.collect::<Result<_, Fault>>()? };
     let stored: Vec<Namespace> = rows(reader, prefixed(NAMESPACE), at)?.iter().map(namespace).collect::<Result<_, _>>()?;
     let next = value(reader, system_key(NEXT_NAMESPACE), at)?.unwrap_or_default();
@@ -65,6 +65,16 @@ pub fn change_logins(before: &Logins, after: &Logins) -> Vec<Op<Bytes>> {
     }
     ops.extend(stale.keys().map(|suffix| Op::Delete { key: key_of(suffix) }));
     ops
+}
+
+/// Decodes the record of a user. From cluster level 18 on, the authorities of its keys may be appended to it.
+fn user(row: &Row) -> Result<User, Fault> {
+    if let Ok(plain) = encoding::decode(&row.value) {
+        return Ok(plain);
+    }
+    let (mut user, authorities): (User, _) = decode(row)?;
+    set_authorities(user.keys.iter_mut(), authorities);
+    Ok(user)
 }
 
 /// Decodes the record of a namespace. From cluster level 11 on, its `named_at` field may be appended to it, and from level
@@ -138,10 +148,12 @@ pub fn put_head(head: &RulesHead) -> Op<Bytes> {
 /// Sets a user, or removes it.
 pub fn set_user(name: &str, user: Option<&User>) -> Op<Bytes> {
     let key = system_key(&[USER, name.as_bytes()].concat());
-    match user {
-        Some(user) => Op::Put { key, value: encoding::encode(user).into() },
-        None => Op::Delete { key },
-    }
+    let Some(user) = user else { return Op::Delete { key } };
+    let value = match authorities_of(user.keys.iter()) {
+        Some(authorities) => encoding::encode(&(user, authorities)),
+        None => encoding::encode(user),
+    };
+    Op::Put { key, value: value.into() }
 }
 
 /// Returns the number of the last audit row, or 0 if there is none.
@@ -193,6 +205,19 @@ mod tests {
         let [Op::Put { key, value }, _] = set_namespace(&table, record.id) else { panic!("the record is stored") };
         assert_eq!(value, [&encoding::encode(&plain)[..], &[0, 7]].concat());
         assert_eq!(namespace(&Row { key, value, version: Version(1) }).expect("decodes"), record);
+    }
+
+    #[test]
+    fn golden_record_of_a_user_with_authorities() {
+        use kontiki_types::access::{AuthorityId, Fingerprint, UserKey};
+
+        let key = |authority| UserKey { fingerprint: Fingerprint([1; 32]), expires_ms: None, authority };
+        for (authority, appended) in [(None, &[][..]), (Some(AuthorityId([7; 8])), &[2, 0, 1, 7, 7, 7, 7, 7, 7, 7, 7][..])] {
+            let record = User { keys: vec![key(None), key(authority)], grants: Vec::new() };
+            let Op::Put { key, value } = set_user("ann", Some(&record)) else { panic!("the record is stored") };
+            assert_eq!(value, [&encoding::encode(&record)[..], appended].concat());
+            assert_eq!(user(&Row { key, value, version: Version(1) }).expect("decodes"), record);
+        }
     }
 
     #[test]

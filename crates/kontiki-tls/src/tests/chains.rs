@@ -62,7 +62,7 @@ fn assert_says(text: &str, words: &str) {
 
 #[test]
 fn tls_1_2_is_spoken_only_where_it_is_allowed_and_proves_the_same_names() {
-    let company = Company::new(&[]);
+    let company = Company::new(&["*.kv.example"]);
     let with_key = |algorithm| Draft { key: Key::of_openssl(algorithm), ..Draft::leaf("ann") };
     let others = ["RSA", "ED25519", "EC -pkeyopt ec_paramgen_curve:P-384"].map(with_key);
     for leaf in others.into_iter().chain([Draft::version_1("ann")]) {
@@ -81,7 +81,7 @@ fn tls_1_2_is_spoken_only_where_it_is_allowed_and_proves_the_same_names() {
 
 #[test]
 fn tls_1_2_refuses_a_certificate_whose_key_the_caller_lacks() {
-    let company = Company::new(&[]);
+    let company = Company::new(&["*.kv.example"]);
     let [ann, bob] = ["ann", "bob"].map(|name| identity(&issued(&[&Draft::leaf(name), &company.root])).unwrap());
     let mismatched = CertifiedKey::new(ann.cert.clone(), bob.key.clone());
     let old = client(company.holder(&[&Draft::leaf("bob")])).only_tls12_showing(Some(mismatched.into()));
@@ -101,7 +101,10 @@ fn a_name_outside_the_constraints_makes_no_node_in_whichever_field_it_stands() {
     for leaf in [server("n7.kv.example", &[]), server("web", &["DNS:n7.kv.example"]), server("web", &["URI:n7.kv.example"])] {
         assert_says(&company.flaw(&[&leaf, &team]), outside);
     }
-    let impostor = node(Credentials { node_names: Vec::new(), ..company.holder(&[&server("n7.kv.example", &[]), &team]) }, 0);
+    let impostor = node(
+        Credentials { node_names: vec!["web.team.example".into()], ..company.holder(&[&server("n7.kv.example", &[]), &team]) },
+        0,
+    );
     assert_says(&meet(&client(company.holder(&[&Draft::leaf("ann")])), &impostor).unwrap_err(), outside);
 
     let foreign = "would give it all rights, but the name constraints of the authority `Team` leave out the node `n1.kv.example`";
@@ -248,7 +251,7 @@ fn constraints_that_would_take_too_long_to_check_are_refused() {
 
 #[test]
 fn a_listed_authority_that_cannot_be_read_is_refused_if_it_may_limit_another() {
-    let mut company = Company::new(&[]);
+    let mut company = Company::new(&["*.kv.example"]);
     company.listed.push(der(0x30, der(0x02, [1])));
     company.node(0);
     company.listed.push(Draft::authority("Team").signed_by(&Draft::authority("Unreadable")));

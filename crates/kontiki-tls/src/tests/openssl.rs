@@ -240,7 +240,7 @@ fn as_der(all: &[Vec<u8>]) -> Vec<CertificateDer<'_>> {
 
 impl Case {
     fn by_kontiki(&self, usage: Usage, now_ms: u64) -> Result<(), String> {
-        let trust = Trust::new(&as_der(&self.listed), &[], None).map_err(|error| error.message().to_owned())?;
+        let trust = Trust::new(&as_der(&self.listed), &[], false).map_err(|error| error.message().to_owned())?;
         trust.check_chain(&as_der(&self.sent), usage, now_ms)
     }
 

@@ -14,7 +14,7 @@ use super::logins::Logins;
 use super::need::Need;
 use super::protected::Protected;
 use super::report::relative_time;
-use super::rules::{Rules, User};
+use super::rules::{AuthorityId, Rules, User, UserKey, authorities_of, set_authorities};
 use crate::encoding::{self, DecodeError};
 use crate::namespace::Namespaces;
 use crate::{Condition, Denial, Denied, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, StoreId, Version, Write, key};
@@ -27,6 +27,8 @@ pub trait Facts {
     fn former_member(&self, store: StoreId) -> Option<NodeId>;
     /// Returns whether this public key is also the authorizing node's own. Nodes that share a certificate cannot be told apart.
     fn is_own(&self, key: Fingerprint) -> bool;
+    /// Returns whether the authorizing node trusts this authority.
+    fn trusts(&self, authority: AuthorityId) -> bool;
 }
 
 /// One version of the rules and namespaces, indexed for fast authorization.
@@ -41,8 +43,8 @@ pub struct Policy {
     protected: Protected,
     /// The cluster's users, and the etcd accounts that belong to no such user, sorted by name.
     users: Vec<Rights>,
-    /// Maps each public key's fingerprint to its owner's index in `users`, and to the key's expiry time.
-    keys: BTreeMap<Fingerprint, (usize, Option<u64>)>,
+    /// Maps each public key's fingerprint to its owner's index in `users`, and to the key.
+    keys: BTreeMap<Fingerprint, (usize, UserKey)>,
 }
 
 #[derive(Debug)]
@@ -89,7 +91,7 @@ impl Policy {
         let names: BTreeSet<&String> = rules.users.keys().chain(logins.accounts.keys()).collect();
         let users = names.iter().map(|name| Rights::of(name, rules.users.get(*name), &logins)).collect();
         let numbered = names.iter().enumerate().filter_map(|(at, name)| Some((at, rules.users.get(*name)?)));
-        let keys = numbered.flat_map(|(at, user)| user.keys.iter().map(move |key| (key.fingerprint, (at, key.expires_ms))));
+        let keys = numbered.flat_map(|(at, user)| user.keys.iter().map(move |key| (key.fingerprint, (at, *key))));
         let keys = keys.collect();
         let protected = Protected::of(&logins, &namespaces);
         let mut namings: Vec<_> =
@@ -99,10 +101,13 @@ impl Policy {
     }
 
     /// Encodes the policy in the format that nodes send and store. The rules come first. The namespace table follows unless it is
-    /// still in its initial state, and then the versions at which namespaces took over a name, the quotas `total_bytes`, and etcd's
-    /// accounts and roles. Empty parts at the end are left out.
+    /// still in its initial state, and then the versions at which namespaces took over a name, the quotas `total_bytes`, etcd's
+    /// accounts and roles, and the authorities of the users' keys. Empty parts at the end are left out.
     pub fn encode(&self) -> Vec<u8> {
         let totals = self.namespaces.total_quotas();
+        if let Some(authorities) = authorities_of(self.rules.users.values().flat_map(|user| &user.keys)) {
+            return encoding::encode(&(&self.rules, &self.namespaces, &self.namings, totals, &self.logins, authorities));
+        }
         if self.logins.is_used() {
             return encoding::encode(&(&self.rules, &self.namespaces, &self.namings, totals, &self.logins));
         }
@@ -129,14 +134,20 @@ impl Policy {
 
         type Named = (Rules, Namespaces, Vec<(Version, NamespaceId)>);
         type Limited = (Named, Vec<(NamespaceId, u64)>);
+        type Whole = (Limited, Logins);
 
-        let (((rules, mut namespaces, namings), totals), logins) = match encoding::decode::<Named>(bytes) {
-            Err(DecodeError::Trailing(_)) => match encoding::decode::<Limited>(bytes) {
-                Err(DecodeError::Trailing(_)) => encoding::decode::<(Limited, Logins)>(bytes)?,
-                limited => (limited?, Logins::default()),
-            },
-            named => ((named?, Vec::new()), Logins::default()),
+        let whole = || match encoding::decode::<Whole>(bytes) {
+            Err(DecodeError::Trailing(_)) => encoding::decode::<(Whole, Vec<Option<AuthorityId>>)>(bytes),
+            whole => Ok((whole?, Vec::new())),
         };
+        let ((((mut rules, mut namespaces, namings), totals), logins), authorities) = match encoding::decode::<Named>(bytes) {
+            Err(DecodeError::Trailing(_)) => match encoding::decode::<Limited>(bytes) {
+                Err(DecodeError::Trailing(_)) => whole()?,
+                limited => ((limited?, Logins::default()), Vec::new()),
+            },
+            named => (((named?, Vec::new()), Logins::default()), Vec::new()),
+        };
+        set_authorities(rules.users.values_mut().flat_map(|user| &mut user.keys), authorities);
 
         for (id, quota) in totals {
             namespaces.set_total_quota(id, quota);
@@ -185,9 +196,12 @@ impl Policy {
                 Err("this cluster takes no caller without a key: give the client a token (kontiki user add NAME)".to_owned())
             }
             Caller::Key(key) => match self.keys.get(key) {
-                Some((_, Some(end))) if *end <= facts.now_ms() => Err(format!(
+                Some((_, UserKey { expires_ms: Some(end), .. })) if *end <= facts.now_ms() => Err(format!(
                     "the key {key} expired {}: get a new token (kontiki user add NAME)",
                     relative_time(*end, facts.now_ms())
+                )),
+                Some((_, UserKey { authority: Some(authority), .. })) if !facts.trusts(*authority) => Err(format!(
+                    "the key {key} was issued under a secret that is no longer in use: get a new token (kontiki user add NAME)"
                 )),
                 Some((at, _)) => Ok(Kind::User(&self.users[*at])),
                 None => Err(format!("no user of this cluster has the key {key}: get a new token (kontiki user add NAME)")),

@@ -51,6 +51,27 @@ pub struct UserKey {
     pub fingerprint: Fingerprint,
     /// When the key expires, in ms since the Unix epoch, or `None` if it never expires.
     pub expires_ms: Option<u64>,
+    /// The authority of the secret under which the token was issued. A node accepts the key only while it trusts that authority.
+    /// It is encoded apart from the other fields, because older records lack it.
+    #[serde(skip)]
+    pub authority: Option<AuthorityId>,
+}
+
+/// Identifies the certificate authority of a cluster secret: the first 8 bytes of the SHA-256 of its public key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuthorityId(pub [u8; 8]);
+
+/// Returns the authority of each key, or `None` if no key has one.
+#[doc(hidden)]
+pub fn authorities_of<'k>(keys: impl Iterator<Item = &'k UserKey>) -> Option<Vec<Option<AuthorityId>>> {
+    let all: Vec<_> = keys.map(|key| key.authority).collect();
+    all.iter().any(Option::is_some).then_some(all)
+}
+
+/// Gives decoded keys the result of [`authorities_of`].
+#[doc(hidden)]
+pub fn set_authorities<'k>(keys: impl Iterator<Item = &'k mut UserKey>, authorities: Vec<Option<AuthorityId>>) {
+    keys.zip(authorities).for_each(|(key, authority)| key.authority = authority);
 }
 
 /// The part of the access rules other than the users. Every change to the rules rewrites it.

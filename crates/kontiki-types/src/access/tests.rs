@@ -25,10 +25,14 @@ impl Facts for At {
     fn is_own(&self, key: Fingerprint) -> bool {
         key == OWN
     }
+
+    fn trusts(&self, authority: AuthorityId) -> bool {
+        authority == AuthorityId([1; 8])
+    }
 }
 
 fn rules_of(grants: Vec<Grant>) -> Rules {
-    let keys = vec![UserKey { fingerprint: Fingerprint([1; 32]), expires_ms: Some(100) }];
+    let keys = vec![UserKey { fingerprint: Fingerprint([1; 32]), expires_ms: Some(100), authority: None }];
     Rules { users: [("ann".to_owned(), User { keys, grants })].into(), ..Rules::empty(2, Mode::Closed) }
 }
 
@@ -159,7 +163,7 @@ fn changes_beyond_a_limit_are_refused_with_it() {
 
     let add = |user: &str, byte| AccessChange::AddUser {
         user: user.into(),
-        key: Some(UserKey { fingerprint: Fingerprint([byte; 32]), expires_ms: None }),
+        key: Some(UserKey { fingerprint: Fingerprint([byte; 32]), expires_ms: None, authority: None }),
     };
     let eight = (2..=8).fold(rules_of(vec![]), |rules, byte| add("ann", byte).apply(rules, 0).unwrap());
     assert!(refused(add("ann", 9), eight.clone()).contains("9 keys of ann, the limit is 8"));
@@ -185,4 +189,19 @@ fn golden_bytes() {
     let callers = vec![Caller::Anonymous, Caller::Key(OWN), Caller::Certified(vec![]), node, Caller::ActingAs("u".into())];
     let named = [&[1, 5, 0, 1][..], &OWN.0, &[2, 0, 3], &OWN.0, &[0, 4, 1, b'u', 8]].concat();
     assert_eq!(OnBehalf { callers, rules_version: 8 }.encode(), named);
+}
+
+#[test]
+fn a_key_counts_only_while_its_authority_is_trusted() {
+    for (authority, is_accepted) in [(None, true), (Some(AuthorityId([1; 8])), true), (Some(AuthorityId([2; 8])), false)] {
+        let mut rules = rules_of(Vec::new());
+        rules.users.values_mut().for_each(|user| user.keys[0].authority = authority);
+        let bytes = Policy::new(rules.clone()).encode();
+        assert_eq!(bytes == encoding::encode(&rules), authority.is_none(), "older programs read rules without authorities");
+        assert!(authority.is_none_or(|id| bytes.ends_with(&[&[1, 1][..], &id.0].concat())));
+
+        let policy = Policy::decode(&bytes).expect("decodes");
+        assert_eq!(policy.rules(), &rules);
+        assert_eq!(policy.identify(&Caller::Key(Fingerprint([1; 32])), &At(0)).is_ok(), is_accepted);
+    }
 }

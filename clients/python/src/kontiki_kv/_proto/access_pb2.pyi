@@ -41,12 +41,14 @@ class Grant(_message.Message):
     def __init__(self, right: _Optional[_Union[Right, str]] = ..., prefix: _Optional[bytes] = ..., namespace_id: _Optional[int] = ...) -> None: ...
 
 class UserKey(_message.Message):
-    __slots__ = ("fingerprint", "expires_ms")
+    __slots__ = ("fingerprint", "expires_ms", "authority")
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    AUTHORITY_FIELD_NUMBER: _ClassVar[int]
     fingerprint: bytes
     expires_ms: int
-    def __init__(self, fingerprint: _Optional[bytes] = ..., expires_ms: _Optional[int] = ...) -> None: ...
+    authority: int
+    def __init__(self, fingerprint: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., authority: _Optional[int] = ...) -> None: ...
 
 class User(_message.Message):
     __slots__ = ("name", "keys", "grants")

@@ -12,8 +12,8 @@ use kontiki_storage::system;
 use kontiki_storage::system::access::{
     head_is, put_former_pinned_names, put_head, read_former_pinned_names, set_namespace, set_user,
 };
-use kontiki_tls::sha256;
-use kontiki_types::access::{AccessChange, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead};
+use kontiki_tls::{authority_id, sha256};
+use kontiki_types::access::{AccessChange, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead, UserKey};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
@@ -36,6 +36,8 @@ use crate::state::{Access, Disk};
 /// The number of recent changes that are remembered to detect retries. It is more than the number of changes expected between a
 /// caller's first attempt and its retry.
 const RECENT_MAX: usize = 256;
+/// The maximum number of users whose keys get their authority in one write.
+const BOUND_AT_ONCE: usize = 64;
 
 /// Applies a change, unless an identical one was applied after rules version `after`. Returns the version of the rules that
 /// contains the change.
@@ -64,7 +66,13 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
         conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });
     }
 
-    let rules = change.apply(policy.rules().clone(), this.wall_ms())?;
+    let mut rules = change.apply(policy.rules().clone(), this.wall_ms())?;
+    if let AccessChange::AddUser { user, key: Some(given) } = change
+        && let Some(added) = rules.users.get_mut(user).and_then(|user| user.keys.last_mut())
+    {
+        let authority = given.authority.or_else(|| authority_id(&this.access.own().authority));
+        *added = UserKey { authority: authority.filter(|_| this.level.allows(Level::TOKEN_AUTHORITIES)), ..*given };
+    }
     let ops = change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().collect();
     let mut logins = policy.logins().clone();
     if let AccessChange::RemoveUser { user } = change {
@@ -296,5 +304,29 @@ pub(crate) async fn register_keys(access: &Access, level: &ClusterLevel, system:
         if let Err(error) = write_if(system, vec![head_is(&before)], vec![put_head(&head)]).await {
             tracing::info!(%error, "the keys of the members could not be registered yet");
         }
+    }
+}
+
+/// Binds the tokens that have no authority to that of the newest secret, so that they end with it. They were issued before the
+/// cluster had a secret, or at a lower cluster level.
+pub(crate) async fn bind_tokens(access: &Access, level: &ClusterLevel, system: &Group) {
+    let policy = Arc::clone(&access.policy());
+    let Rules { head: before, users } = policy.rules();
+    let unbound = users.iter().filter(|(_, user)| user.keys.iter().any(|key| key.authority.is_none()));
+    let unbound: Vec<_> = unbound.take(BOUND_AT_ONCE).collect();
+    if unbound.is_empty() || !level.allows(Level::TOKEN_AUTHORITIES) {
+        return;
+    }
+    let Some(authority) = authority_id(&access.own().authority) else { return };
+    let Ok(_one_at_a_time) = access.changing.try_lock() else { return };
+
+    let mut ops = vec![put_head(&RulesHead { version: before.version + 1, ..before.clone() })];
+    for (name, user) in unbound {
+        let mut user = user.clone();
+        user.keys.iter_mut().for_each(|key| key.authority = key.authority.or(Some(authority)));
+        ops.push(set_user(name, Some(&user)));
+    }
+    if let Err(error) = write_if(system, vec![head_is(before)], ops).await {
+        tracing::info!(%error, "the tokens could not be bound to the secret yet");
     }
 }

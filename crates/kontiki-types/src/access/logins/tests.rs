@@ -24,6 +24,10 @@ impl Facts for NoFacts {
     fn is_own(&self, _: Fingerprint) -> bool {
         false
     }
+
+    fn trusts(&self, _: crate::access::AuthorityId) -> bool {
+        true
+    }
 }
 
 fn policy_after(changes: &[LoginChange]) -> Policy {
