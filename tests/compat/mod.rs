@@ -28,6 +28,7 @@ mod open;
 mod pinned;
 mod recipes;
 mod sample;
+mod tokens;
 mod upgrade;
 
 use std::path::PathBuf;

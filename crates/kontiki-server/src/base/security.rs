@@ -21,8 +21,8 @@ pub struct SecurityOptions {
     /// The node's certificate and private key, and the certificate authorities that it trusts. If a secret is given too, the node
     /// presents this certificate (if any), and trusts both these authorities and the secret.
     pub certificates: Option<Certificates>,
-    /// Name patterns that identify a certificate as a node's, such as `*.kv.example`. By default, a certificate is a node's
-    /// if it is valid as a server certificate for a member's host.
+    /// Name patterns that identify a certificate as a node's, such as `*.kv.example`. A node with a certificate of its own needs them,
+    /// unless the nodes' certificates name `node.kontiki.internal`.
     pub node_names: Vec<String>,
     /// Let every caller do everything, even from other machines, until the cluster is closed explicitly. A node that also has
     /// credentials accepts both TLS and plaintext, so that a running cluster can be closed without downtime. Default false.
