@@ -32,7 +32,7 @@ pub(crate) fn home(name: &[u8], marker: &str) -> Result<Bytes, Error> {
 pub(crate) async fn retry_transient<T, F: Future<Output = Result<T, Error>>>(mut call: impl FnMut() -> F) -> Result<T, Error> {
     loop {
         match call().await {
-            Err(error) if error.is_retryable() => tracing::debug!(%error, "a recipe repeats a call"),
+            Err(error) if error.is_transient() => tracing::debug!(%error, "a recipe repeats a call"),
             answer => return answer,
         }
         sleep(RETRY_AFTER).await;

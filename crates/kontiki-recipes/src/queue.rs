@@ -152,7 +152,7 @@ impl Queue {
         let worker = Worker { client: self.client.clone(), keys, ttl: self.ttl, attempts: self.attempts, concurrency };
         loop {
             let Err(error) = worker.serve(&run).await;
-            if !error.is_retryable() && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version) {
+            if !error.is_transient() && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version) {
                 return Err(error);
             }
             tracing::warn!(%error, "a worker of a queue restarts");

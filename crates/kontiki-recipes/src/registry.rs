@@ -138,7 +138,7 @@ impl Entry {
                 Ok(tenancy) => return tenancy,
                 Err(error) => {
                     tracing::warn!(%error, "an instance whose lease has expired or was revoked has not registered again yet");
-                    sleep(if error.is_retryable() { RETRY_AFTER } else { REFUSED_RETRY_AFTER }).await;
+                    sleep(if error.is_transient() { RETRY_AFTER } else { REFUSED_RETRY_AFTER }).await;
                 }
             }
         }

@@ -114,7 +114,7 @@ impl Candidate {
             match self.advance().await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
-                Err(error) if error.is_retryable() || error.kind() == ErrorKind::Version => sleep(RETRY_AFTER).await,
+                Err(error) if error.is_transient() || error.kind() == ErrorKind::Version => sleep(RETRY_AFTER).await,
                 Err(error) => return Err(error),
             }
         }

@@ -44,7 +44,7 @@
 //! | end a transaction with your own error | [`Error::other`], [`Error::downcast_ref`] |
 //! | read a range page by page | [`ScanOptions::after`] |
 //! | store typed rows, take a lock or queue a job | the module `recipes`, with the feature of that name |
-//! | decide whether to repeat a call | [`Error::is_retryable`], [`Error::may_have_applied`] |
+//! | decide whether to repeat a call | [`Error::is_retryable`], [`Error::is_transient`], [`Error::may_have_applied`] |
 //! | serve metrics from your own endpoint | [`Node::metrics`] |
 //! | look at the cluster and its keys in a browser | the module `console`, with the feature of that name |
 //!

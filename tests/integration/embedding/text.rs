@@ -49,9 +49,11 @@ fn errors_are_classified_as_documented() {
         QuotaExceeded,
     ] {
         let mut rows = manual.lines().map(|line| line.split(" | ").collect::<Vec<_>>());
-        let row = rows.find(|row| row.len() == 4 && row[0].contains(&format!("`{kind:?}`"))).expect("each kind has a row");
+        let row = rows.find(|row| row.len() == 5 && row[0].contains(&format!("`{kind:?}`"))).expect("each kind has a row");
         let error = Error::new(kind, "");
-        assert_eq!((error.may_have_applied(), error.is_retryable()), (row[1] == "yes", row[2] == "yes"), "{kind:?}");
+        let answers = [error.may_have_applied(), error.is_retryable(), error.is_transient()];
+        assert_eq!(answers, [1, 2, 3].map(|column| row[column] == "yes"), "{kind:?}");
+        assert!(!(error.is_retryable() && error.may_have_applied()), "a retry after {kind:?} could apply a write twice");
     }
 }
 

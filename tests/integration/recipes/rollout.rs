@@ -105,7 +105,7 @@ async fn program(node: Arc<Node>, deployment: Arc<Deployment>, seed: u64) {
             match result.map_err(|error| (SchemaError::of(&error), error)) {
                 Err((Some(SchemaError::Outdated), _)) if version == 1 => deployment.outdated.store(true, Relaxed),
                 Err((Some(SchemaError::UnfinishedIndex), _)) => deployment.unfinished.store(true, Relaxed),
-                Err((_, error)) => assert!(error.is_retryable() || UniqueViolation::of(&error).is_some(), "{error}"),
+                Err((_, error)) => assert!(error.is_transient() || UniqueViolation::of(&error).is_some(), "{error}"),
                 Ok(()) => {}
             }
             sleep(SECOND / 10).await;

@@ -40,7 +40,7 @@ pub(super) fn retry_after_ambiguous(chaos: Chaos, is_correct: bool) -> Verdict {
             loop {
                 let batch = if is_correct { WriteBatch::new().if_absent(key.clone()) } else { WriteBatch::new() };
                 match op.client().write(batch.add(key.clone(), 1).add("total", 1)).await {
-                    Err(error) if error.is_retryable() => sleep(Duration::from_millis(50)).await,
+                    Err(error) if error.is_transient() => sleep(Duration::from_millis(50)).await,
                     Err(error) if error.kind() != ErrorKind::ConditionFailed => return Err(error.into()),
                     _ => return Ok(()),
                 }

@@ -213,7 +213,7 @@ fn putter(
                     Err(error) => error,
                 };
 
-                // This is narrower than `Error::is_retryable`, so that a storage fault is reported immediately.
+                // This is narrower than `Error::is_transient`, so that a storage fault is reported immediately.
                 let is_transient = matches!(
                     error.kind(),
                     ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Ambiguous | ErrorKind::Session

@@ -114,7 +114,7 @@ async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> 
 
 /// Appends the retry advice `again` to errors that may be transient. Retrying is safe, because splits and merges are idempotent.
 fn unfinished(error: Error, again: &str) -> Failure {
-    // This test is narrower than `Error::is_retryable`, because the advice to retry suits only a change that did not finish in
+    // This test is narrower than `Error::is_transient`, because the advice to retry suits only a change that did not finish in
     // time.
     let is_unfinished = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Ambiguous);
     if is_unfinished { Failure::from(error).with_advice(again) } else { error.into() }

@@ -68,7 +68,7 @@ impl Promoter<'_> {
             }
 
             tracing::warn!(%error, "a worker cannot start the delayed jobs of its queue, and tries again");
-            let is_lasting = !error.is_retryable() && began.elapsed() < RESTART_AFTER_MAX;
+            let is_lasting = !error.is_transient() && began.elapsed() < RESTART_AFTER_MAX;
             failures = if is_lasting { failures + 1 } else { 0 };
             sleep(backoff(RETRY_AFTER, RESTART_AFTER_MAX, failures)).await;
         }

@@ -126,7 +126,7 @@ impl Worker {
     /// Writes a batch that claims or releases lanes and jobs. The worker learns the outcome from its watch on the workers' keys.
     async fn claim(&self, batch: WriteBatch) -> Result<(), Error> {
         match self.client.write(batch).boxed().await {
-            Err(error) if !error.is_retryable() && error.kind() != ErrorKind::ConditionFailed => Err(error),
+            Err(error) if !error.is_transient() && error.kind() != ErrorKind::ConditionFailed => Err(error),
             _ => after(CLAIMS_SHOW_AFTER, Ok(())).await,
         }
     }

@@ -99,7 +99,7 @@ impl Upgrade<'_> {
                 }
                 // Smaller pages also single out a bad row, and commit those before it.
                 Err(_) if self.page_keys > 1 && advanced.elapsed() < STALL_MAX => self.page_keys /= 2,
-                Err(error) if !error.is_retryable() || advanced.elapsed() >= STALL_MAX => return Err(error),
+                Err(error) if !error.is_transient() || advanced.elapsed() >= STALL_MAX => return Err(error),
                 Err(error) if error.kind() == ErrorKind::Conflict && self.conflicts < CONFLICTS_MAX => self.conflicts += 1,
                 Err(_) => sleep(RETRY_AFTER / 4).await,
             }

@@ -131,7 +131,7 @@ impl<A: Application> Deployment<A> {
             let request = application.draw(caller, &mut random);
             match self.call(client, application, request, figures).await {
                 Ok(()) => {}
-                Err(error) if error.is_retryable() => figures.lock().errors.push(error),
+                Err(error) if error.is_transient() => figures.lock().errors.push(error),
                 Err(error) => return Err(error),
             }
         }

@@ -147,7 +147,7 @@ impl Identity {
         loop {
             sleep(SWEEP_EVERY).await;
             match self.sweep().await {
-                Err(error) if !error.is_retryable() => return Err(error),
+                Err(error) if !error.is_transient() => return Err(error),
                 _ => {}
             }
         }

@@ -429,7 +429,7 @@ fn complete_at(pieces: &[Piece]) -> Option<Instant> {
 }
 
 /// Returns whether an error is transient, so that the watch continues.
-/// This is wider than `Error::is_retryable`, because a watch has no deadline and outlasts any fault of a node.
+/// This is wider than `Error::is_transient`, because a watch has no deadline and outlasts any fault of a node.
 fn is_transient(client: &Client, error: &CallError) -> bool {
     !matches!(error, CallError::Reject(_) | CallError::Denied(_)) && !client.router().peers.is_over()
 }
