@@ -1,9 +1,10 @@
 """Optimistic transactions. The body reads the latest state and buffers its writes, and the commit has all reads as conditions.
 
 Invariant: no result of the body reaches the caller unless its reads were all true at one moment. Neither does an exception,
-unless the cluster fails to check those reads at once.
+unless it reports an outage, a timeout or a signal.
 """
 
+import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import pairwise
@@ -38,7 +39,8 @@ T = TypeVar("T")
 
 # A page must fit in one range condition.
 _PAGE_ROWS_MAX = 1024
-# The seconds for each call that checks a body's exception. The body may have given up because the cluster does not answer.
+# The seconds for each call that checks whether the consistent reads behind an exception are still current. The body may have
+# given up because the cluster does not answer.
 _ERROR_CHECK_MAX = 1.0
 
 
@@ -53,6 +55,8 @@ class Transaction:
         self._scans = Scans(outside)
         self._writes: dict[bytes, tuple[Row | None, list[kv_pb2.Op]]] = {}
         self._guards = Batch()
+        self._newest = 0
+        """No read reflects a write above this version."""
 
     async def get(self, key: Data) -> Row | None:
         """Reads a key. Returns `None` if it does not exist."""
@@ -68,6 +72,7 @@ class Transaction:
         unknown = [key for key in asked if key not in self._writes and key not in self._keys]
         for key, lookup in zip(unknown, await self._reader.look_up(asked, unknown), strict=True):
             self._keys.setdefault(key, lookup)
+            self._newest = max(self._newest, lookup.row.version or lookup.clock)
         return [self._writes[key][0] if key in self._writes else row_of(self._keys[key].row) for key in asked]
 
     async def scan(
@@ -97,6 +102,7 @@ class Transaction:
             stored = {row.key: row_of(row) for row in page.rows}
             self._scans.note_rows(page, stored)
             since = page.snapshot_version
+            self._newest = max(self._newest, since)
             if last and (room or not page.rows):
                 # A concurrent scan of the same keys may have extended that range already.
                 since = min(since, self._scans.ranges.pop(last, since))
@@ -154,15 +160,29 @@ class Transaction:
             return True
         return await self._scope.is_unchanged(reads, self._deadline, call_timeout)
 
+    def _is_consistent(self) -> bool:
+        """Whether the versions alone show that the reads fit together: each was made after every write that any has seen."""
+        return self._newest <= min(self._read_set().values(), default=self._newest)
+
     async def _error_stands(self, error: Exception) -> bool:
-        """Reads that do not fit together may have caused an exception, unless it reports an outage or a signal."""
-        if isinstance(error, (AmbiguousError, UnavailableError)) or _is_from_signal_handler(error):
+        """Reads that do not fit together may have caused an exception, unless it reports an outage, a timeout or a signal.
+
+        If the cluster cannot rule that out in time, this raises the error of the check, with the exception as its cause.
+        """
+        is_outage = isinstance(error, (AmbiguousError, UnavailableError, TimeoutError, asyncio.TimeoutError))
+        if is_outage or _is_from_signal_handler(error):
             return True
-        timeout = min(_ERROR_CHECK_MAX, (self._deadline - monotonic()) / 2)
+
+        is_consistent = self._is_consistent()
+        timeout = min(_ERROR_CHECK_MAX, (self._deadline - monotonic()) / 2) if is_consistent else inf
         try:
             return await self._validate(timeout)
-        except KontikiError:
-            return True
+        except KontikiError as failure:
+            if is_consistent:
+                return True
+            if isinstance(failure, VersionError):
+                return False
+            raise failure from error
 
     async def _commit(self) -> bool:
         """Returns false after a conflict."""
@@ -197,7 +217,8 @@ class Transaction:
         try:
             await self._scope.writer.write(request, self._deadline)
         except ConditionFailedError as error:
-            if error.index < guards:
+            # The conditions that follow the guards are the reads. A higher index is the absent key of a put with `keep_ttl`.
+            if not guards <= error.index < len(request.conditions):
                 raise
             return False
         except VersionError:
