@@ -279,7 +279,7 @@ async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
     }
     let (txn, put, ratio) = compared(&pairs);
     say(&format!("one caller: a write over two partitions {txn:.0} us, a put {put:.0} us: {ratio}; target under 2.5"));
-    client.delete_range("", "").await?;
+    client.delete_all().await?;
 
     ours.fill().await?;
     let Some(etcd) = &plan.etcd else {

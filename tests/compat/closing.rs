@@ -66,7 +66,7 @@ async fn there_and_back(old: &Path) {
     run(&new, secret.expose(), "access open").await.expect_ok();
     nothing_failed(&load.end_beside(&before).await);
 
-    keyless.delete_range("", "").await.expect("it is open again");
+    keyless.delete_all().await.expect("it is open again");
     let plain = Load::start(&cluster).await;
     let others = OldClients::start(&cluster, old);
     for id in 1..=3 {

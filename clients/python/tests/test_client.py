@@ -351,6 +351,23 @@ def test_exception_of_a_transaction_stands_during_an_outage():
         assert monotonic() - started < 60
 
 
+@pytest.mark.parametrize("scans", [False, True])
+def test_exception_from_reads_that_may_not_fit_is_withheld_during_an_outage(scans):
+    def audit(tx):
+        total = int(tx.get("anna").value)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(client.write, Batch().put("anna", "30").put("zoe", "70")).result()
+        total += int((tx.scan("zoe")[0] if scans else tx.get("zoe")).value)
+        running.close()
+        raise ArithmeticError(total)
+
+    with ExitStack() as running, Client(running.enter_context(start_node()).address, timeout=5) as client:
+        client.write(Batch().put("anna", "100").put("zoe", "0"))
+        with pytest.raises(kv.UnavailableError) as raised:
+            client.transact(audit)
+    assert raised.value.__cause__.args == (170,)
+
+
 def test_ambiguous_write_outside_a_transaction_is_not_repeated(db, monkeypatch):
     call = _connection.Connection.call
 
@@ -475,6 +492,25 @@ def test_put_keeps_or_replaces_the_expiry(db):
         db.transact(lambda tx: [tx.put("own", "", lease=lease), tx.put("own", "new", keep_ttl=True)])
         assert [row.value for row in db.scan()] == [b"new"] * 3 and not lease.in_doubt
     assert [row.key for row in db.scan()] == [b"replaced"] and lease.in_doubt
+
+
+def test_keeping_the_expiry_creates_no_key(db):
+    for put in [
+        lambda: db.put("gone", "", keep_ttl=True),
+        lambda: db.write(Batch().put("other", "").put("gone", "", keep_ttl=True)),
+        lambda: db.transact(lambda tx: [tx.get("gone"), tx.put("gone", "", keep_ttl=True)]),
+    ]:
+        with pytest.raises(kv.ConditionFailedError, match="no TTL to keep"):
+            put()
+    assert list(db.scan()) == []
+
+
+def test_only_the_calls_that_say_so_delete_without_a_bound(db):
+    db.write(Batch().put("a", "").put("b", "").put("c", ""))
+    for delete in [lambda: db.delete_range("b", ""), lambda: db.delete_range("", "b"), lambda: db.delete_from("")]:
+        with pytest.raises(kv.InvalidError, match="to delete is empty"):
+            delete()
+    assert (db.delete_from("b"), db.delete_all()) == (2, 1)
 
 
 def test_lease_reports_its_loss(db, kontiki_node, kontiki_namespace):

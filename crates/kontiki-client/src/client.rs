@@ -27,6 +27,7 @@ mod tokens;
 pub(crate) mod access;
 mod admin;
 pub(crate) mod batch;
+mod bounds;
 pub(crate) mod can_stop;
 pub(crate) mod changes;
 pub(crate) mod check;
@@ -108,7 +109,7 @@ impl Shared {
 /// |---|---|
 /// | get a client | [`connect`](Self::connect), or `client` of an embedded node |
 /// | read keys | [`get`](Self::get), [`get_many`](Self::get_many), [`scan`](Self::scan) |
-/// | write keys | [`put`](Self::put), [`delete`](Self::delete), [`add`](Self::add), [`delete_range`](Self::delete_range) |
+/// | write keys | [`put`](Self::put), [`delete`](Self::delete), [`add`](Self::add), [`delete_prefix`](Self::delete_prefix), [`delete_range`](Self::delete_range) |
 /// | write several keys atomically, on a condition, or with a TTL | [`write`](Self::write) |
 /// | read, decide and write atomically | [`update`](Self::update), [`transact`](Self::transact) |
 /// | follow changes | [`watch`](Self::watch) |

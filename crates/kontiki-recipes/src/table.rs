@@ -319,8 +319,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         self.0.raw.put(Some(tx), Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?).await
     }
 
-    /// Inserts or replaces a row without changing when it expires. A row that is absent or has expired is created without
-    /// a TTL. Like [`Table::put_for`], this fails if the table has an index.
+    /// Replaces a row without changing when it expires. Fails with `ErrorKind::ConditionFailed` if the row is absent or has
+    /// expired. Like [`Table::put_for`], this fails if the table has an index.
     pub async fn put_keeping_ttl<Q: EncodeKey + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error>
     where
         K: Borrow<Q>,
@@ -328,7 +328,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         self.0.raw.put(None, Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?).await
     }
 
-    /// Like [`Table::put_keeping_ttl`], but inside a transaction. Read the row first to avoid recreating an expired one.
+    /// Like [`Table::put_keeping_ttl`], but inside a transaction.
     pub async fn put_keeping_ttl_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, key: &Q, value: &V) -> Result<(), Error>
     where
         K: Borrow<Q>,

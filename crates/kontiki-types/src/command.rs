@@ -101,6 +101,18 @@ pub enum Command<B> {
         /// As in `Steps`.
         steps: Vec<Step<B>>,
     },
+    /// Like `Raised`, but `Op::PutKeepingTtl` fails for an absent key. In the other commands it creates the key, so that an older
+    /// program's entry has the same effect when it is applied again.
+    Strict {
+        /// As in `Raised`.
+        led_ms: Option<u64>,
+        /// As in `Writes`.
+        stamp_ms: u64,
+        /// As in `Steps`.
+        after: Version,
+        /// As in `Steps`.
+        steps: Vec<Step<B>>,
+    },
 }
 
 impl<B> Command<B> {
@@ -115,6 +127,7 @@ impl<B> Command<B> {
             Self::TrackEvictions { .. } | Self::AdoptSession { .. } => Level::HARDENING,
             Self::Check(_) => Level::REPLICA_CHECKS,
             Self::Raised { .. } => Level::WRITE_LIMITS,
+            Self::Strict { .. } => Level::KEPT_TTLS,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {
                 Level::FIRST
             }

@@ -125,6 +125,12 @@ mod tests {
     }
 
     #[test]
+    fn golden_bytes_of_a_strict_command() {
+        let command = Command::<Bytes>::Strict { led_ms: Some(4), stamp_ms: 5, after: Version(6), steps: vec![] };
+        assert_eq!(encode(&command), [1, 12, 1, 4, 5, 6, 0]);
+    }
+
+    #[test]
     fn decoding_borrows_and_equals_what_was_owned() {
         let owned = encode(&command(Bytes::from_static(b"k"), Bytes::from_static(b"vv")));
         let borrowed: Command<&[u8]> = decode(&owned).expect("decodes");

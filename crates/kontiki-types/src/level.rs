@@ -86,6 +86,10 @@ impl Level {
     pub const LOGINS: Self = Self(16);
     /// Higher limits on the operations and conditions of one write, and `Command::Raised`.
     pub const WRITE_LIMITS: Self = Self(17);
+    /// Every leader rejects a write whose range delete would stop early, so a transaction need not add a condition to that end.
+    pub const WHOLE_BATCHES: Self = Self(18);
+    /// `Command::Strict`, in which a put that keeps a TTL fails for an absent key.
+    pub const KEPT_TTLS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 }

@@ -6,7 +6,7 @@ mod validation;
 #[doc(hidden)]
 pub use self::prefix::at_most_under;
 #[doc(hidden)]
-pub use self::validation::check_unraised;
+pub use self::validation::{DELETED_KEYS, check_unraised};
 pub use self::validation::{
     batch_get_bytes, check_batch_get_answer, check_key, check_range, check_read, check_read_ranges, check_split_key, check_txn,
     check_user_key, check_value, check_watched, check_write,
@@ -115,7 +115,7 @@ pub const BATCH_GET_KEYS_MAX: usize = 4096;
 /// in one message. The limit is several times the size of the largest value. A row's size includes its key, value and framing.
 pub const BATCH_GET_BYTES_MAX: usize = ANSWER_BYTES_MAX;
 /// The maximum number of keys that one range delete removes in one log entry. Deleting that many takes about 10 ms during apply.
-/// The caller continues from the key `resume` in the result.
+/// A batch that exceeds it is rejected, and a paged delete continues with its next page.
 pub const DELETE_RANGE_KEYS_MAX: usize = 4096;
 /// The maximum number of range deletes in one atomic write. It bounds the time that applying the write takes.
 pub const DELETE_RANGES_MAX: usize = 4;

@@ -225,6 +225,15 @@ impl<B> Step<B> {
         }
     }
 
+    /// Returns whether the step has a put that keeps a TTL.
+    pub fn keeps_ttl(&self) -> bool {
+        match self {
+            Self::Write(write) => write.ops.iter().any(|op| matches!(op, Op::PutKeepingTtl { .. })),
+            Self::Txn(_, step) => step.part().into_iter().flat_map(Part::ops).any(|op| matches!(op, Op::PutKeepingTtl { .. })),
+            Self::Ends(..) | Self::Pinned(_) => false,
+        }
+    }
+
     /// Returns whether the step needs a lease clock timestamp.
     pub fn needs_time(&self) -> bool {
         match self {

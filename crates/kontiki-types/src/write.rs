@@ -41,8 +41,8 @@ pub enum Op<B> {
         /// The key.
         key: B,
     },
-    /// Deletes the keys in `[start, end)`, up to `limits::DELETE_RANGE_KEYS_MAX` of them. The result says how many were
-    /// deleted and where to resume.
+    /// Deletes the keys in `[start, end)`. The result says how many were deleted. With more than `limits::DELETE_RANGE_KEYS_MAX`
+    /// keys, a page (`Txn::is_page`) says where to resume, and any other write is rejected.
     DeleteRange {
         /// The inclusive start of the range.
         start: B,
@@ -93,7 +93,8 @@ pub enum Op<B> {
         /// The amount, the bounds, and the TTL of a new key.
         increment: Box<Increment>,
     },
-    /// Sets a key. An existing key keeps its expiry time or its lease. The result is the same as a put's.
+    /// Sets a key, which keeps its expiry time or its lease. The result is the same as a put's. In a `Command::Strict`, the key
+    /// must exist.
     PutKeepingTtl {
         /// The key.
         key: B,

@@ -28,7 +28,7 @@ pub enum OpResult {
     DeletedRange {
         /// How many keys were removed.
         count: u64,
-        /// The first remaining key, if the delete stopped at the per-operation limit. The next delete starts here.
+        /// Where the next page of a paged delete starts. It is always `None` for a batch.
         resume: Option<Bytes>,
     },
 }

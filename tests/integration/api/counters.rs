@@ -12,6 +12,7 @@ use kontiki::{
 use kontiki_proto::v1::leases_client::LeasesClient;
 use kontiki_proto::v1::{self, op::Op};
 use kontiki_proto::{convert, error};
+use kontiki_types::RequestId;
 use prost::Message as _;
 use tokio::time::sleep;
 use tonic::{Code, Status};
@@ -157,6 +158,51 @@ fn a_ttl_starts_at_creation_and_a_lease_is_kept() {
 }
 
 #[test]
+fn keeping_a_ttl_never_creates_a_key() {
+    Cluster::builder().boundaries(["m"]).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let batch = WriteBatch::new;
+        let keep = || batch().put_keeping_ttl("z", "kept");
+        client.write(batch().put_for(SECOND, "z", "").put("y", "")).await?;
+        sleep(5 * SECOND).await;
+
+        let sentence = "the key `z` is absent or has expired, so it has no TTL to keep*";
+        for write in [keep(), keep().put("a", ""), batch().put("z", "").delete("z").and(keep())] {
+            for result in [
+                client.write(write.clone()).await.map(drop),
+                client.write_or_else(write.clone(), batch().put("else", "")).await.map(drop),
+                client.write_or_else(batch().if_absent("y"), write.clone()).await.map(drop),
+                client
+                    .transact(async |tx| {
+                        tx.get("y").await?;
+                        tx.also(write.clone());
+                        Ok(())
+                    })
+                    .await,
+            ] {
+                refused(result, ErrorKind::ConditionFailed, sentence);
+            }
+        }
+        for key in ["a", "else", "z"] {
+            assert_eq!(client.get(key).await?, None);
+        }
+
+        // A rejected request stays rejected once the key exists, whether it was a plain write or a transaction.
+        let session = client.open_session("z").await?.value;
+        let request = |sequence| Some(RequestId { session, sequence, acknowledged_below: 0 });
+        for expected in [Branch::Then, Branch::Else] {
+            refused(client.write_with(keep(), request(1)).await, ErrorKind::ConditionFailed, sentence);
+            refused(client.write_with(keep().put("a", ""), request(2)).await, ErrorKind::ConditionFailed, sentence);
+
+            let create = batch().if_absent("z").put_for(60 * SECOND, "z", "new");
+            assert_eq!(client.write_or_else(create, keep().put("a", "")).await?.0, expected);
+        }
+        assert!(matches!(client.ttl("z").await?, Some(Ttl::Remaining(_))));
+        Ok(())
+    });
+}
+
+#[test]
 fn a_cluster_below_level_12_refuses_the_client() {
     Cluster::builder().options(|options| options.level_max = Level::CATCH_UP).run(|cluster| async move {
         let client = cluster.client().await?;
@@ -213,6 +259,9 @@ async fn plain_grpc_has_results_reasons_ttls_and_clocks() -> Outcome {
     let folder = tempfile::tempdir()?;
     let (node, mut kv) = start(folder.path(), Level::NEWEST).await?;
     let text = Op::PutKeepingTtl(v1::PutOp { key: "b".into(), value: "text".into() });
+    let absent = kv.write(write([text.clone()])).await.expect_err("there is no TTL to keep");
+    assert_eq!(info(&absent).reason, "CONDITION_FAILED");
+    node.client().put("b", "").await?;
     let written = kv.write(write([text, add("z", -4), Op::DeletePrefix(v1::DeletePrefixOp { prefix: "c".into() })])).await?;
     let results: Vec<_> = written.into_inner().results.into_iter().filter_map(|result| result.result).collect();
     assert_eq!(results, [Put(v1::PutResult {}), Add(v1::AddResult { value: -4 }), DeleteRange(Default::default())]);

@@ -12,7 +12,7 @@ use kontiki_storage::system::partitioning::put_cut;
 use kontiki_types::lease::Life;
 use kontiki_types::read::ReadData;
 use kontiki_types::txn::{Branch, Txn};
-use kontiki_types::{Bytes, CallError, Condition, Epoch, Op, OpResult, PartitionId, Read, Reject, Version, Write, key, limits};
+use kontiki_types::{Bytes, CallError, Condition, Epoch, Op, PartitionId, Read, Reject, Version, Write, key, limits};
 use tokio::time::{Instant, sleep};
 
 use super::case::refused;
@@ -280,43 +280,6 @@ fn a_number_that_is_used_again_inherits_no_keys() {
     }
 }
 
-#[test]
-fn a_large_range_delete_in_a_batch_says_where_to_resume_wherever_the_cuts_are() {
-    const PAGE: usize = limits::DELETE_RANGE_KEYS_MAX;
-
-    let name = |at: usize| format!("k/{at:04}");
-
-    // For each split key: how many keys the first write deletes, and the index of the first key that remains.
-    let cases = [
-        (None, PAGE, PAGE),
-        (Some("b"), PAGE, PAGE),
-        (Some("y"), PAGE, PAGE),
-        (Some("k/0002"), PAGE + 2, PAGE + 2),
-        (Some("k/4100"), PAGE + 4, PAGE),
-    ];
-
-    for (cut, count, resume) in cases {
-        Cluster::builder().nodes(1).boundaries(cut).run(move |cluster| async move {
-            let it = plain(&cluster).await?;
-            sleep(5 * SECOND).await;
-            for keys in [1..PAGE, PAGE..PAGE + 8] {
-                it.0.write(keys.fold(WriteBatch::new().put("k/0001x", "v"), |batch, at| batch.put(name(at), "v"))).await?;
-            }
-
-            // The range delete sees the earlier operations of its batch.
-            let first =
-                WriteBatch::new().put("a", "v").put(name(0), "v").delete("k/0001x").delete_range("k/", "k0").put("z", "v");
-            let deleted = it.0.write(first).await?.results.remove(3);
-            assert_eq!(deleted, OpResult::DeletedRange { count: count as u64, resume: Some(name(resume).into()) }, "{cut:?}");
-
-            let rest = it.0.write(WriteBatch::new().delete_range(name(resume), "k0").delete("a")).await?.results.remove(0);
-            assert_eq!(rest, OpResult::DeletedRange { count: (PAGE + 8 - count) as u64, resume: None }, "{cut:?}");
-            assert_eq!(it.keys().await?, "z");
-            Ok(())
-        });
-    }
-}
-
 /// Counts the leases and the recorded expiry times in a node's replicas.
 async fn stored(cluster: &Cluster, node: NodeId) -> Outcome<(usize, usize)> {
     let partitions: Vec<_> = cluster.client().await?.refresh_map().await?.partitions.iter().map(|it| it.id).collect();
@@ -386,7 +349,7 @@ fn a_merge_is_refused_at_once_if_it_would_leave_too_little_room_for_leases() {
             it.write((0..2500).map(|at| it.put_with((1, "a"), &format!("{side}/{at}"))).collect()).await?;
         }
         refused_for("5000 keys of one lease, and a merge may leave at most 4096").await;
-        it.0.delete_range("a", "").await?;
+        it.0.delete_from("a").await?;
 
         for page in 1..=8 {
             it.write((0..4096).map(|at| it.grant((page * 10_000 + at, ["a", "z"][page as usize % 2]), HOUR_MS)).collect())

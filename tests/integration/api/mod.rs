@@ -11,6 +11,7 @@
 //!   watches, leases, watch_faults, lease_faults, watch_wire       watches and expiring keys, in their own clusters
 //!   lease_seams                                                   leases with splits, merges, restarts and deletions
 //!   counters                                                      atomic adds, and reading and keeping a TTL
+//!   deletes                                                       range deletes that are too large, or have an empty bound
 //!   namespaces, namespace_limits                                  lifecycle, quotas and fair shares, simulated
 //!   retention                                                     how long old versions stay readable, in their own clusters
 //!   successors                                                    a name that is reassigned to another namespace
@@ -29,6 +30,7 @@ mod case;
 mod changes;
 mod conditions;
 mod counters;
+mod deletes;
 mod keys;
 mod lease_faults;
 mod lease_seams;

@@ -192,7 +192,7 @@ fn a_full_namespace_accepts_the_writes_that_make_room_and_no_others() {
             batch().put_with(&lease, "leased", ""),
             batch().put_with(&lease, "x/.lock/large", large()),
             batch().delete("absent").put("new", ""),
-            batch().delete("z").delete("z").delete_range("z", "").put("new", vec![0; 6000]),
+            batch().delete("z").delete("z").delete_from("z").put("new", vec![0; 6000]),
             batch().if_exists("a").put("new", ""),
         ];
         for write in growing {

@@ -75,7 +75,7 @@ fn neighbours_in_one_partition_share_no_key_watch_or_lease() {
         let foreign = all[2].write(WriteBatch::new().put_with(&leases[1], "x", "")).await;
         refused(foreign, ErrorKind::Invalid, "invalid request: the lease belongs to ns2, and the write to ns3; *");
 
-        assert_eq!(all[1].delete_range("", "").await?, 2);
+        assert_eq!(all[1].delete_all().await?, 2);
         assert_eq!(pairs(&all[0]).await?, "k=default leased=default");
         assert_eq!((pairs(&all[1]).await?.as_str(), pairs(&all[2]).await?.as_str()), ("", "k=b leased=b"));
         Ok(())

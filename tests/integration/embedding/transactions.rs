@@ -66,7 +66,7 @@ fn reads_and_commits_agree_with_a_map() {
                         0 if step % 2 == 0 => {
                             let end = if other > key { other.clone() } else { Bytes::new() };
                             model.retain(|kept, _| *kept < key || (!end.is_empty() && *kept >= end));
-                            tx.also(batch.delete_range(key, end));
+                            tx.also(if end.is_empty() { batch.delete_from(key) } else { batch.delete_range(key, end) });
                         }
                         1 => {
                             model.remove(&key);
@@ -75,7 +75,7 @@ fn reads_and_commits_agree_with_a_map() {
                         0 | 2 => tx.put(key, text),
                         3 | 4 => tx.also(batch.put(key, text)),
                         5 => tx.also(batch.put_for(HOUR, key, text)),
-                        6 => tx.also(batch.put_keeping_ttl(key, text)),
+                        6 if old.is_some() => tx.also(batch.put_keeping_ttl(key, text)),
                         _ => {
                             model.insert(key.clone(), old.unwrap_or(0) + number);
                             tx.also(batch.add(key, number));
@@ -162,7 +162,7 @@ fn a_range_delete_is_complete_or_rejected() {
         let (start, end) = rows.range();
         let clear = WriteBatch::new().put(rows.with(-2), "").delete_range(start, end);
         let more = WriteBatch::new;
-        for batch in [more(), more().put_for(HOUR, "a", ""), more().put_keeping_ttl("a", ""), more().add("a", 1)] {
+        for batch in [more(), more().put_for(HOUR, "a", ""), more().put("a", "").put_keeping_ttl("a", ""), more().add("a", 1)] {
             assert_eq!(commit_once(&client, clear.clone().and(batch)).await.unwrap_err().kind(), ErrorKind::Invalid);
         }
         assert!(client.delete(rows.with(-1)).await?.existed);

@@ -319,6 +319,7 @@ impl Wire {
             match status.code() {
                 Code::FailedPrecondition if status.message().starts_with("condition") => return '.',
                 Code::FailedPrecondition if status.message().starts_with("the lease") => return '.',
+                Code::FailedPrecondition if status.message().contains("no TTL to keep") => return '.',
                 Code::Unauthenticated => return 'U',
                 Code::PermissionDenied => return 'P',
                 // Retry like any client, because this is not an authorization decision.

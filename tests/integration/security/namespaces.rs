@@ -54,7 +54,7 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
         let kinds = [
             other.get("salary/ann").await.err(),
             other.put("salary/ann", "2").await.err(),
-            other.delete_range("", "").await.err(),
+            other.delete_all().await.err(),
             other.scan(ScanOptions::all()).try_next().await.err(),
             other.watch(WatchOptions::all()).try_for_each(async |_| Ok(())).await.err(),
             other.lease("salary/ann", Duration::from_secs(9)).await.err(),

@@ -92,7 +92,7 @@ async fn a_user_deletes_no_part_of_a_forbidden_range_and_moves_no_clock_far() {
     let cluster = Closed::start(2, |node| node.replicas(1)).await;
     let ann = cluster.client(&cluster.user("ann", &[Right::Admin.on_prefix("b/")]).await).await;
     let now = ann.put("b/1", "").await.unwrap();
-    let refusal = ann.delete_range("b/", "").await.unwrap_err();
+    let refusal = ann.delete_from("b/").await.unwrap_err();
     assert_eq!(refusal.message(), "ann may not write from `b/` to the last key: it lacks write on keys of that range");
 
     let tomorrow = Version::from_ms(now.ms() + 86_400_000);

@@ -180,6 +180,8 @@ class Client:
     write = _blocking(aio.Client.write)
     delete_prefix = _blocking(aio.Client.delete_prefix)
     delete_range = _blocking(aio.Client.delete_range)
+    delete_from = _blocking(aio.Client.delete_from)
+    delete_all = _blocking(aio.Client.delete_all)
     watch = _delegate(aio.Client.watch, Watch)
 
     def transact(self, body: Callable[[Transaction], T]) -> T:

@@ -39,6 +39,12 @@ def _mark(mark: Data) -> bytes:
         raise InvalidError(f"after is {mark[:64]!r}; give an update's mark, or the result of its `hex()`") from None
 
 
+def _start_of_delete(start: Data) -> bytes:
+    if not (first := encode(start)):
+        raise InvalidError('the start of the range to delete is empty; give a key (the smallest is "\\0"), or call delete_all')
+    return first
+
+
 def _result(result: kv_pb2.OpResult) -> int | None:
     kind = result.WhichOneof("result")
     return result.add.value if kind == "add" else result.delete.existed if kind == "delete" else None
@@ -126,7 +132,10 @@ class Client:
     async def put(
         self, key: Data, value: Data, *, ttl: float | None = None, lease: LeaseState | None = None, keep_ttl: bool = False
     ) -> int:
-        """Sets a key, and returns the version. The key is permanent unless `ttl`, `lease` or `keep_ttl` is given."""
+        """Sets a key, and returns the version. The key is permanent unless `ttl`, `lease` or `keep_ttl` is given.
+
+        With `keep_ttl`, an absent or expired key raises `ConditionFailedError`.
+        """
         scope = self._scope
         request = kv_pb2.WriteRequest(namespace_id=scope.namespace_id)
         set_put(request.ops.add(), key, value, ttl, lease, keep_ttl)
@@ -155,24 +164,39 @@ class Client:
         response = await self._scope.writer.write(request, self._scope.deadline())
         return Written(response.version, [_result(result) for result in response.results])
 
-    async def delete_prefix(self, prefix: Data) -> int:
-        """Deletes the keys with a prefix, which must not be empty, as `delete_range` does."""
-        if not encode(prefix):
-            raise InvalidError("the prefix is empty; to delete all keys, call delete_range with two empty bounds")
-        return await self.delete_range(*bounds(prefix))
-
     async def delete_range(self, start: Data, end: Data) -> int:
-        """Deletes the keys in `[start, end)`, and returns their number. An empty `end` means no upper bound.
+        """Deletes the keys in `[start, end)`, and returns their number. Neither bound may be empty.
 
         This is a series of writes, so some keys may be deleted after any error. Repeat the call to delete the rest.
         """
+        first = _start_of_delete(start)
+        if not encode(end):
+            raise InvalidError("the end of the range to delete is empty; give a key, or call delete_from for all later keys")
+        return await self._delete_pages(first, encode(end))
+
+    async def delete_prefix(self, prefix: Data) -> int:
+        """Deletes the keys with a prefix, which must not be empty, as `delete_range` does."""
+        if not encode(prefix):
+            raise InvalidError("the prefix is empty; give 1 byte or more, or call delete_all")
+        return await self._delete_pages(*bounds(prefix))
+
+    async def delete_from(self, start: Data) -> int:
+        """Deletes `start`, which must not be empty, and all later keys, as `delete_range` does."""
+        return await self._delete_pages(_start_of_delete(start), b"")
+
+    async def delete_all(self) -> int:
+        """Deletes all keys of the namespace, as `delete_range` does."""
+        return await self._delete_pages(b"", b"")
+
+    async def _delete_pages(self, start: bytes, end: bytes) -> int:
+        """An empty bound is no bound."""
         # `Kv.DeleteRange` takes no request id, so a delayed attempt of it could delete keys that are written later. A write
         # does take one, but spans a limited number of partitions.
-        scope, start, end, deleted = self._scope, encode(start), encode(end), 0
+        scope, deleted = self._scope, 0
         split_keys = await scope.fetch_split_keys(scope.deadline())
         for stop in [*(key for key in split_keys if start < key and (not end or key < end)), end]:
             while True:
-                written = await scope.apply(kv_pb2.Op(delete_range=kv_pb2.DeleteRangeOp(start=start, end=stop)))
+                written = await scope.apply(kv_pb2.Op(delete_range=kv_pb2.DeleteRangeOp(start=start, end=stop, paged=True)))
                 result = written.results[0].delete_range
                 deleted, start = deleted + result.deleted, result.resume or stop
                 if not result.resume:

@@ -492,18 +492,28 @@ fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
         return Ok(Task::Delete { key: key_of(&typed, encoding)?, conditions });
     }
     if !conditions.is_empty() {
-        return Err(Failure::usage("conditions apply to one key; they cannot be combined with --prefix, --range or --all"));
+        return Err(Failure::usage(
+            "conditions apply to one key; they cannot be combined with --prefix, --range, --from or --all",
+        ));
     }
     if args.all {
         return Ok(Task::DeleteRange(KeySpan::default()));
     }
     let range = match args.range.as_deref() {
         Some([start, end]) => RangeArgs { prefix: None, start: Some(start.clone()), end: Some(end.clone()) },
-        _ => RangeArgs { prefix: args.prefix, start: None, end: None },
+        _ => RangeArgs { prefix: args.prefix, start: args.from, end: None },
     };
     let span = span(&range, encoding)?;
     if span.start.is_empty() && span.end.is_empty() {
         return Err(Failure::usage("this would remove every key; if that is intended, use --all"));
+    }
+
+    // An unset shell variable must not widen the range.
+    if span.start.is_empty() {
+        return Err(Failure::usage("the start of --range is empty; give a key (the smallest is 00, with --encoding hex)"));
+    }
+    if args.range.is_some() && span.end.is_empty() {
+        return Err(Failure::usage("the end of --range is empty; give a key, or use --from to delete all later keys"));
     }
     Ok(Task::DeleteRange(span))
 }

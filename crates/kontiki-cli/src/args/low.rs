@@ -182,7 +182,7 @@ pub enum Command {
         /// The key
         key: String,
     },
-    /// Delete a key, or many: --prefix, --range or --all
+    /// Delete a key, or many: --prefix, --range, --from or --all
     Delete(DeleteArgs),
     /// List keys and values in key order, from one snapshot of all partitions
     Scan(ScanArgs),
@@ -321,7 +321,7 @@ pub struct PutArgs {
     /// Expire the key after this time, unless it is overwritten first: 500ms to 366d
     #[arg(long, value_name = "TIME", value_parser = super::coordination::ttl)]
     pub ttl: Option<Duration>,
-    /// Keep the key's remaining TTL or its lease; a new key gets neither
+    /// Keep the key's remaining TTL or its lease; fails if the key is absent
     #[arg(long, conflicts_with = "ttl")]
     pub keep_ttl: bool,
     #[command(flatten)]
@@ -331,14 +331,14 @@ pub struct PutArgs {
 /// Arguments of `delete`.
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "kontiki delete [OPTIONS] <KEY>\n       kontiki delete [OPTIONS] <--prefix <PREFIX>|--range <START> <END>|--all>"
+    override_usage = "kontiki delete [OPTIONS] <KEY>\n       kontiki delete [OPTIONS] <--prefix <PREFIX>|--range <START> <END>|--from <START>|--all>"
 )]
 pub struct DeleteArgs {
     /// The key
-    #[arg(required_unless_present_any = ["prefix", "range", "all"])]
+    #[arg(required_unless_present_any = ["prefix", "range", "from", "all"])]
     pub key: Option<String>,
     /// Delete every key
-    #[arg(long, conflicts_with_all = ["key", "prefix", "range"])]
+    #[arg(long, conflicts_with_all = ["key", "prefix", "range", "from"])]
     pub all: bool,
     /// Delete all keys with this prefix
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "range"])]
@@ -346,6 +346,9 @@ pub struct DeleteArgs {
     /// Delete all keys from START (inclusive) to END (exclusive)
     #[arg(long, num_args = 2, value_names = ["START", "END"], conflicts_with = "key")]
     pub range: Option<Vec<String>>,
+    /// Delete START and all later keys
+    #[arg(long, value_name = "START", conflicts_with_all = ["key", "prefix", "range"])]
+    pub from: Option<String>,
     #[command(flatten)]
     pub conditions: ConditionArgs,
 }

@@ -38,7 +38,7 @@ fn a_server_takes_no_client_options() {
 #[test]
 fn help_names_the_ways_to_use_a_command() {
     let help = LowArgs::command().render_help().to_string();
-    for word in ["--value-file", "--prefix, --range or --all", "the write may have been applied"] {
+    for word in ["--value-file", "--prefix, --range, --from or --all", "the write may have been applied"] {
         assert!(help.contains(word), "{word}: {help}");
     }
     assert!(!help.contains("[=<"), "switches are shown as switches: {help}");

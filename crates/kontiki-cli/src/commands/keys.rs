@@ -177,8 +177,8 @@ pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec
 
 /// Removes a range.
 pub async fn delete_range(client: &Client, output: Output, span: KeySpan) -> Result<(), Stop> {
-    let done = client.delete_range(span.start, span.end).await;
-    let count = done.map_err(|error| {
+    let done = client.delete_pages(span.start, span.end).await;
+    let count = done.map(|seen| seen.value).map_err(|error| {
         Failure::from(error).with_advice("some keys of the range may be gone already: run it again to finish")
     })?;
     output.confirm(|| format!("deleted {count} {}", if count == 1 { "key" } else { "keys" }), || json!({ "deleted": count }))

@@ -25,6 +25,7 @@ async fn adds_count_within_bounds_and_keep_a_ttl() {
         ("add n 1.5", 2, "give a whole number from"),
         ("add n --min 2 --max 1", 2, "--min 2 is above --max 1"),
         ("put n 1 --keep-ttl --ttl 1h", 2, "cannot be used with"),
+        ("put absent 1 --keep-ttl", 1, "no TTL to keep"),
         ("ttl absent", 1, "`absent` is not there"),
     ] {
         let (found, out, err) = server.run(&line.split(' ').collect::<Vec<_>>()).await;

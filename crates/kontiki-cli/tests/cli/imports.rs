@@ -35,6 +35,10 @@ async fn rows_come_from_every_form_of_text_and_from_pipes() {
             writing.await.expect("no panic").expect("written");
         }
         assert_eq!(server.ok(&["get", "a"]).await, "å\n", "{name}");
+        for (start, end) in [("a", ""), ("", "c")] {
+            let (code, _, err) = server.run(&["delete", "--range", start, end]).await;
+            assert!(code == Some(2) && err.contains("of --range is empty"), "{code:?} {err}");
+        }
         assert_eq!(server.ok(&["delete", "--range", "a", "c"]).await, "deleted 2 keys\n", "{name}");
     }
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_types::counter::Increment;
 use kontiki_types::lease::{LeaseId, Life, append_slot, appended_key};
-use kontiki_types::{Condition, Epoch, KeyRange, NamespaceId, Op, Version, Write, key};
+use kontiki_types::{Condition, Epoch, KeyRange, NamespaceId, Op, Reject, Version, Write, key};
 
+use super::bounds;
 use super::keys::user;
 use super::lease::{Lease, ms};
 
@@ -35,6 +36,8 @@ pub struct WriteBatch {
     pub(crate) ops: Vec<Op<Bytes>>,
     /// The leases that the batch attaches keys to.
     pub(crate) leases: Vec<Lease>,
+    /// Why the batch cannot be written, if an argument of the builder was invalid.
+    pub(super) mistake: Option<&'static str>,
 }
 
 impl WriteBatch {
@@ -146,6 +149,7 @@ impl WriteBatch {
     pub fn and(mut self, other: Self) -> Self {
         self.conditions.extend(other.conditions);
         self.ops.extend(other.ops);
+        self.mistake = self.mistake.or(other.mistake);
         other.leases.iter().fold(self, Self::using)
     }
 
@@ -170,8 +174,10 @@ impl WriteBatch {
         self.op(Op::Put { key: key.into(), value: value.into() })
     }
 
-    /// Sets a key, and keeps its remaining TTL or its lease. A key that does not exist is created without a TTL or lease; add
-    /// [`WriteBatch::if_exists`] to prevent that. Needs cluster level 12.
+    /// Sets a key, and keeps its remaining TTL or its lease. Needs cluster level 12.
+    ///
+    /// From cluster level 18, the whole write fails with `ErrorKind::ConditionFailed` if the key is absent, even if the write has an
+    /// else branch. An expired key therefore never comes back as a permanent one.
     #[doc(alias = "ignore_lease", alias = "keep_ttl")]
     pub fn put_keeping_ttl(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.op(Op::PutKeepingTtl { key: key.into(), value: value.into() })
@@ -190,14 +196,23 @@ impl WriteBatch {
         self.op(Op::Delete { key: key.into() })
     }
 
-    /// Deletes the keys in `[start, end)`. An empty `end` means no upper bound.
+    /// Deletes the keys in `[start, end)`.
     ///
-    /// At most `limits::DELETE_RANGE_KEYS_MAX` keys are deleted in each partition. If there are more, the operation stops at the
-    /// limit and its result says where to resume. However, if the batch has an else branch, a TTL, a lease, an append or an
-    /// `add`, exceeding the limit fails the whole write. `Client::delete_range` handles ranges of any size.
+    /// The whole write fails with `ErrorKind::Invalid` if a bound is empty, or if the range has more than
+    /// `limits::DELETE_RANGE_KEYS_MAX` keys in a partition. `Client::delete_range` handles ranges of any size.
     #[doc(alias = "clear_range")]
     pub fn delete_range(self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        self.op(Op::DeleteRange { start: start.into(), end: end.into() })
+        self.delete_keys(bounds::range(start.into(), end.into()))
+    }
+
+    /// Like [`WriteBatch::delete_range`], for the keys that start with a prefix, which must not be empty.
+    pub fn delete_prefix(self, prefix: impl Into<Bytes>) -> Self {
+        self.delete_keys(bounds::prefix(prefix.into()))
+    }
+
+    /// Like [`WriteBatch::delete_range`], for `start` and all later keys. `start` must not be empty.
+    pub fn delete_from(self, start: impl Into<Bytes>) -> Self {
+        self.delete_keys(bounds::from(start.into()))
     }
 
     /// Returns the number of operations, not counting conditions.
@@ -208,6 +223,18 @@ impl WriteBatch {
     /// Returns whether the batch has no operations. Writing such a batch only checks its conditions.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
+    }
+
+    /// Fails if an argument of the builder was invalid.
+    pub(super) fn check(&self) -> Result<(), Reject> {
+        self.mistake.map_or(Ok(()), |why| Err(Reject::invalid(why)))
+    }
+
+    fn delete_keys(self, range: Result<KeyRange, &'static str>) -> Self {
+        match range {
+            Ok(KeyRange { start, end }) => self.op(Op::DeleteRange { start, end }),
+            Err(why) => Self { mistake: self.mistake.or(Some(why)), ..self },
+        }
     }
 
     fn condition(mut self, condition: Condition<Bytes>) -> Self {
@@ -269,7 +296,7 @@ impl From<Write<Bytes>> for WriteBatch {
     /// Converts a write with internal keys, as decoded by the gRPC services, to a batch with user keys. The write's namespace,
     /// epoch and request id are dropped.
     fn from(write: Write<Bytes>) -> Self {
-        let mut batch = Self { conditions: write.conditions, ops: write.ops, leases: Vec::new() };
+        let mut batch = Self { conditions: write.conditions, ops: write.ops, leases: Vec::new(), mistake: None };
         batch.convert(user, |start, end| KeyRange::new(user(start), user(end)));
         batch
     }
@@ -281,7 +308,7 @@ mod tests {
 
     #[test]
     fn keys_get_a_namespace_and_lose_it_again() {
-        let batch = WriteBatch::new().if_absent("a").if_value("b", "1").put("c", "2").delete("d").delete_range("e", "");
+        let batch = WriteBatch::new().if_absent("a").if_value("b", "1").put("c", "2").delete("d").delete_from("e");
         let write = batch.clone().into_write(NamespaceId(7));
         let namespace = KeyRange::namespace(NamespaceId(7));
         assert!(write.conditions.iter().all(|condition| namespace.contains(condition.key())), "{write:?}");

@@ -38,7 +38,7 @@ async fn errors(client: &Client) -> Vec<ErrorKind> {
         client.batch_get(vec![key(), "z".into()], ReadLevel::Linearizable).await.map(drop),
         client.scan(ScanOptions::all()).try_collect::<Vec<_>>().await.map(drop),
         client.changes(ChangesOptions::after(kontiki_types::Version::ZERO)).try_collect::<Vec<_>>().await.map(drop),
-        client.delete_range("", "").await.map(drop),
+        client.delete_all().await.map(drop),
         client.open_session(key()).await.map(drop),
         client.transfer_leader(PartitionId(2), NodeId(2)).await,
         client.decommission(NodeId(2)).await,

@@ -20,7 +20,7 @@ const TUNNEL: &str = "localhost:7601";
 
 /// Makes every kind of call once, with some responses lost in transit.
 async fn use_all(client: &Client, cluster: &Cluster) {
-    client.delete_range("", "").await.expect("removed");
+    client.delete_all().await.expect("removed");
     for key in ["a", "b", "m", "z"] {
         cluster.state().faults.push_back(Fault::LoseReply);
         client.put(key, key).await.expect("written");
@@ -36,7 +36,7 @@ async fn use_all(client: &Client, cluster: &Cluster) {
     let status = client.status().await.expect("told");
     assert!(status.iter().all(|(node, status)| status.as_ref().is_ok_and(|status| status.node.id == node.id)), "{status:?}");
     client.transfer_leader(PartitionId(3), NodeId(2)).await.expect("moved");
-    assert_eq!(client.delete_range("", "").await.expect("removed"), 4);
+    assert_eq!(client.delete_all().await.expect("removed"), 4);
     assert!(cluster.state().executed.values().all(|times| *times == 1), "something was applied twice");
 }
 

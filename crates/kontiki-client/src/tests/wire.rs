@@ -439,7 +439,7 @@ async fn the_api_works_over_grpc() {
     client.put("large", large.clone()).await.expect("1 MiB");
     assert_eq!(client.get("large").await.expect("read").expect("there").value, large);
     assert!(client.delete("d").await.expect("deleted").existed);
-    assert_eq!(client.delete_range("", "").await.expect("deleted"), 5);
+    assert_eq!(client.delete_all().await.expect("deleted"), 5);
 
     client.transfer_leader(PartitionId(3), NodeId(2)).await.expect("moved");
     assert!(client.status().await.expect("told").iter().all(|(_, status)| status.is_ok()));

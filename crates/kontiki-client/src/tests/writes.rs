@@ -332,7 +332,7 @@ async fn a_range_is_deleted_in_pages_over_all_partitions() {
     for (key, there) in [("a1", true), ("a2", false), ("c2", false), ("f1", false), ("g1", true)] {
         assert_eq!(cluster.value(key).is_some(), there, "{key}");
     }
-    assert_eq!(client.delete_range("", "").await.expect("everything"), 3);
+    assert_eq!(client.delete_all().await.expect("everything"), 3);
     assert_eq!(client.delete_range("q", "q").await.expect("empty"), 0);
     let error = client.delete_range("b", "a").await.expect_err("reversed");
     assert_eq!(error.kind(), ErrorKind::Invalid);

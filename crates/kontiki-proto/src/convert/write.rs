@@ -65,6 +65,16 @@ pub fn bounds_of_prefix(prefix: Bytes) -> Result<(Bytes, Bytes), Reject> {
     Ok((prefix, end))
 }
 
+/// Returns whether a `Write` request asks for one page of a range delete. It must then contain nothing else.
+pub fn is_paged(request: &v1::WriteRequest) -> Result<bool, Reject> {
+    let mut ops = request.ops.iter().chain(request.else_branch.iter().flat_map(|branch| &branch.ops));
+    let is_paged = ops.any(|op| matches!(&op.op, Some(v1::op::Op::DeleteRange(range)) if range.paged));
+    if is_paged && (request.ops.len() != 1 || !request.conditions.is_empty() || request.else_branch.is_some()) {
+        return Err(Reject::invalid("a paged delete_range must be alone in its write; send the rest after its last page"));
+    }
+    Ok(is_paged)
+}
+
 /// Converts a `Write` request into a transaction.
 pub fn txn_of(mut request: v1::WriteRequest) -> Result<Asked<Txn>, Reject> {
     let space = Space::named(request.namespace_id);
@@ -171,7 +181,11 @@ pub fn txn_request(route: Route, txn: &Txn) -> Result<v1::WriteRequest, Reject> 
     let space = Space::named(txn.namespace().0);
     let otherwise = txn.otherwise.as_ref().map(|ops| ops.iter().map(|op| op_to(space, op)).collect()).transpose()?;
     let else_branch = otherwise.map(|ops| v1::ElseBranch { ops });
-    Ok(v1::WriteRequest { else_branch, after_version: txn.after.0, ..request_in(space, route, &txn.write)? })
+    let mut request = v1::WriteRequest { else_branch, after_version: txn.after.0, ..request_in(space, route, &txn.write)? };
+    if let [v1::Op { op: Some(v1::op::Op::DeleteRange(range)) }] = &mut request.ops[..] {
+        range.paged = txn.is_page();
+    }
+    Ok(request)
 }
 
 fn condition_to(space: Space, condition: &Condition<Bytes>) -> Result<v1::Condition, Reject> {
@@ -198,7 +212,7 @@ fn op_to(space: Space, op: &Op<Bytes>) -> Result<v1::Op, Reject> {
         Op::Delete { key } => Change::Delete(v1::DeleteOp { key: space.user_key(key)? }),
         Op::DeleteRange { start, end } => {
             let (start, end) = space.user_range(&KeyRange::new(start.clone(), end.clone()))?;
-            Change::DeleteRange(v1::DeleteRangeOp { start, end })
+            Change::DeleteRange(v1::DeleteRangeOp { start, end, paged: false })
         }
         Op::PutFor { key, value, life } => {
             Change::PutFor(v1::PutForOp { key: space.user_key(key)?, value: value.clone(), life: Some(life_to(space, life)?) })

@@ -693,7 +693,8 @@ pub mod op {
         /// Adds to a counter. Requires cluster level 12. An older node rejects the whole write.
         #[prost(message, tag = "9")]
         Add(super::AddOp),
-        /// Sets a key, and keeps its remaining TTL or its lease. A new key gets neither. Returns a `PutResult`.
+        /// Sets a key, and keeps its remaining TTL or its lease. Returns a `PutResult`. From cluster level 18, the write fails with
+        /// CONDITION_FAILED if the key is absent, even if it has an else branch.
         /// Requires cluster level 12. An older node rejects the whole write.
         #[prost(message, tag = "10")]
         PutKeepingTtl(super::PutOp),
@@ -805,9 +806,7 @@ pub struct DeleteOp {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
 }
-/// Deletes the keys in `[start, end)`, at most 4096 in each partition. If there are more, the result has a key from which to
-/// continue (`DeleteRangeResult.resume`). Such a write is rejected instead if it has an else branch, a TTL, a lease, an append or
-/// an add, or if it spans partitions below cluster level 11.
+/// Deletes the keys in `[start, end)`. If a partition has more than 4096 of them, the whole write fails with TOO_LARGE.
 ///
 /// WARNING: if both fields are empty, the range covers ALL keys in the namespace. Use `DeletePrefixOp` to delete a prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -818,6 +817,10 @@ pub struct DeleteRangeOp {
     /// The end of the range, exclusive. If empty, ALL keys from `start` onwards are deleted, not only `start` as in etcd.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
+    /// If set, the operation stops after 4096 keys in each partition instead of failing, and returns `DeleteRangeResult.resume`.
+    /// It must be the write's only operation, without conditions or an else branch. With a `route`, such a write is always paged.
+    #[prost(bool, tag = "3")]
+    pub paged: bool,
 }
 /// Removes the keys that start with a prefix, with the limits and the result of `DeleteRangeOp`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -891,7 +894,7 @@ pub struct DeleteRangeResult {
     /// How many keys were removed.
     #[prost(uint64, tag = "1")]
     pub deleted: u64,
-    /// The first key that was not deleted, if the range had more than 4096 keys in a partition. Continue from this key.
+    /// The first key that was not deleted, if a paged delete has stopped early. Continue from this key.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub resume: ::core::option::Option<::prost::bytes::Bytes>,
 }
@@ -6475,8 +6478,8 @@ pub struct ErrorKey {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConditionFailed {
     /// The index of the failed condition, starting at 0. The highest values stand for implicit conditions, and have no `version`:
-    /// 4294967295 for an expired or revoked lease, 4294967294 for NOT_A_NUMBER, 4294967293 for OVERFLOW, and 4294967292 for
-    /// OUT_OF_BOUNDS.
+    /// 4294967295 for an expired or revoked lease, 4294967294 for NOT_A_NUMBER, 4294967293 for OVERFLOW, 4294967292 for
+    /// OUT_OF_BOUNDS, and 4294967291 for the absent key of `put_keeping_ttl`.
     #[prost(uint32, tag = "1")]
     pub index: u32,
     /// The condition's key. A key of about 3 KiB or more is omitted, or truncated to 2 KiB for an add.

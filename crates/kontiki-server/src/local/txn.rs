@@ -66,8 +66,10 @@ impl Local {
             (txn.otherwise.is_none() && txn.lies_in(&own.range), txn.uses_lease_outside(&own.range))
         };
         // If the write uses a lease that is stored in another partition, that partition has to take part, which makes the write a
-        // transaction.
-        let is_plain = is_local && !(has_remote_lease && self.this.level.allows(Level::HARDENING));
+        // transaction. So does a range delete, because only a transaction's steps refuse to delete part of a range.
+        let needs_steps = (has_remote_lease && self.this.level.allows(Level::HARDENING))
+            || (txn.needs_whole_ranges() && !group.descriptor().is_pinned());
+        let is_plain = is_local && !needs_steps;
         if is_local && !is_plain && txn.write.request.is_none() {
             return Box::pin(self.commit_in_own_session(&group, taken(txn), within)).await;
         }
@@ -157,7 +159,7 @@ impl Local {
         if is_known { Ok(()) } else { Err(expired) }
     }
 
-    /// Commits a write that has no request id, but needs a transaction because it uses a lease in another partition. The node's
+    /// Commits a write that has no request id, but needs a transaction although its keys are in one partition. The node's
     /// own client supplies the id. The caller is already authorized, and quotas apply when the write arrives again from that
     /// client.
     async fn commit_in_own_session(&self, group: &Group, txn: Txn, within: Duration) -> Result<(Branch, WriteReply), CallError> {
@@ -186,6 +188,7 @@ impl Local {
         }
 
         group.leads().await?;
+        group.check_readable(&txn).await?;
         let request = txn.write.request.ok_or_else(|| {
             Reject::invalid("a write with a route needs a request_id if it has keys of other partitions or an else branch; give one, or leave the route out")
         })?;

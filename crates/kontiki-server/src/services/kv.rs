@@ -143,10 +143,15 @@ impl KvService {
 
     /// Sends a write to the right node on the caller's behalf. Returns the branch taken, the reply, and a header with the read
     /// token.
-    async fn write_anywhere(&self, txn: Txn, time: Duration) -> Result<((Branch, WriteReply), v1::ResponseHeader), Status> {
+    async fn write_anywhere(
+        &self,
+        txn: Txn,
+        is_paged: bool,
+        time: Duration,
+    ) -> Result<((Branch, WriteReply), v1::ResponseHeader), Status> {
         let (client, _place) = self.forward(Space::named(txn.namespace().0), time)?;
         let _counted = self.count_forwarded(&txn)?;
-        let seen = client.commit(txn).await.map_err(client_failed)?;
+        let seen = client.commit_or_page(txn, is_paged).await.map_err(client_failed)?;
         let header = header_with_token(self.local.this().node, &seen.token, seen.age_ms);
         Ok((seen.value, header))
     }
@@ -271,7 +276,7 @@ implement!(
                     return convert::delete_range_response(kv.answerer(route), &reply).map_err(failed);
                 }
                 let (client, _place) = kv.forward(space, time)?;
-                let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
+                let seen = client.delete_pages(start, end).await.map_err(client_failed)?;
                 let header = Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
                 Ok(v1::DeleteRangeResponse { header, deleted: seen.value, resume: None })
             })
@@ -289,7 +294,7 @@ implement!(
                 let space = kv.space(&mut request)?;
                 let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(failed)?;
                 let (client, _place) = kv.forward(space, time)?;
-                let seen = client.delete_range_with(start, end).await.map_err(client_failed)?;
+                let seen = client.delete_pages(start, end).await.map_err(client_failed)?;
                 let header = Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
                 Ok(v1::DeletePrefixResponse { header, deleted: seen.value })
             })

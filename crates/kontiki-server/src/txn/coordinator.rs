@@ -332,7 +332,7 @@ impl Coordinator {
     async fn attempt(&mut self) -> Result<Ended, CallError> {
         let steps = Steps::of(&self.this.replicas, &self.this.network, self.within + LOCK_TIMEOUT)?;
         let checks_leases = self.this.level.allows(Level::HARDENING);
-        let is_page = self.txn.deletes_a_page() && self.this.level.allows(Level::CATCH_UP);
+        let is_page = self.txn.is_page() && self.this.level.allows(Level::CATCH_UP);
 
         // Divide the transaction among the partitions. The anchor's part is not prepared: it travels with the commit.
         let (map, (home, mut parts, mut leases)) = steps

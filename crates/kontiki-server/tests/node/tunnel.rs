@@ -83,6 +83,6 @@ async fn one_tunnel_to_one_node_is_enough_and_writes_are_applied_once() {
     let leader = nodes.iter().find_map(|node| node.groups()?.get(PartitionId(2))?.leader()).expect("it is led");
     let to = NodeId(leader.0 % 3 + 1);
     client.transfer_leader(PartitionId(2), to).await.expect("moved");
-    assert_eq!(client.delete_range("", "").await.expect("removed"), 200);
+    assert_eq!(client.delete_all().await.expect("removed"), 200);
     stop(nodes).await;
 }

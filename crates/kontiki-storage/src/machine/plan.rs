@@ -84,10 +84,7 @@ impl ApplyContext<'_, '_> {
                     });
                 }
                 Op::Add { key, increment } => result = self.plan_add(key, increment, &mut plan)?,
-                Op::PutKeepingTtl { key, value } => {
-                    self.plan_update(key, &mut plan)?;
-                    plan.rows.insert(key.clone(), Some(value.clone()));
-                }
+                Op::PutKeepingTtl { key, value } => self.plan_put_keeping(key, value, &mut plan)?,
                 Op::Grant { .. } => {}
                 Op::End { lease, at } => result = self.plan_revoke(LeaseRef { id: *lease, at: at.clone() }, &mut plan)?,
             }
@@ -102,7 +99,7 @@ impl ApplyContext<'_, '_> {
 
     fn plan_delete_range(&self, range: &KeyRange, plan: &mut Plan) -> Result<OpResult, Stop> {
         let mut keys = self.live_keys(range, DELETE_RANGE_KEYS_MAX + 1)?;
-        limits::at_most("keys counted so far in a range that a transaction deletes", keys.len(), DELETE_RANGE_KEYS_MAX)?;
+        limits::at_most(limits::DELETED_KEYS, keys.len(), DELETE_RANGE_KEYS_MAX)?;
         keys.retain(|key| !plan.rows.contains_key(key));
         keys.extend(plan.rows.iter().filter(|(key, value)| value.is_some() && range.contains(key)).map(|(key, _)| key.clone()));
         keys.iter().for_each(|key| plan.set(key, None, None));

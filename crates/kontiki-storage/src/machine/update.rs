@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use kontiki_types::counter::{self, Increment};
 use kontiki_types::lease::{Life, Lifetime};
-use kontiki_types::{Fault, OpResult, Version};
+use kontiki_types::{Fault, OpResult, Reject, Version};
 
 use super::apply::{ApplyContext, Stop};
 use super::plan::{KEPT, Plan};
@@ -27,9 +27,18 @@ impl ApplyContext<'_, '_> {
         Ok(counter::result(sum))
     }
 
+    pub(super) fn plan_put_keeping(&self, key: &Bytes, value: &Bytes, plan: &mut Plan) -> Result<(), Stop> {
+        // A key that has expired would otherwise come back without an expiry.
+        if self.plan_update(key, plan)?.is_none() && self.is_strict {
+            return Err(Reject::ConditionFailed { index: Reject::KEPT_TTL_INDEX, key: key.clone(), version: None }.into());
+        }
+        plan.rows.insert(key.clone(), Some(value.clone()));
+        Ok(())
+    }
+
     /// Returns a key's value after the operations planned so far, and plans to keep its expiry. The caller must plan the
     /// key's new row.
-    pub(super) fn plan_update(&self, key: &Bytes, plan: &mut Plan) -> Result<Option<Bytes>, Fault> {
+    fn plan_update(&self, key: &Bytes, plan: &mut Plan) -> Result<Option<Bytes>, Fault> {
         if let Some(planned) = plan.rows.get(key) {
             return Ok(planned.clone());
         }

@@ -48,7 +48,8 @@ impl Redo {
         let (Command::Writes { stamp_ms, .. }
         | Command::Steps { stamp_ms, .. }
         | Command::Led { stamp_ms, .. }
-        | Command::Raised { stamp_ms, .. }) = command
+        | Command::Raised { stamp_ms, .. }
+        | Command::Strict { stamp_ms, .. }) = command
         else {
             return;
         };

@@ -133,7 +133,7 @@ impl Model {
                 unreachable!("never planned")
             }
             Some(Command::TrackEvictions { .. } | Command::AdoptSession { .. }) => unreachable!("`adoption` has their model"),
-            Some(Command::Check(_) | Command::Raised { .. }) => unreachable!("never planned"),
+            Some(Command::Check(_) | Command::Raised { .. } | Command::Strict { .. }) => unreachable!("never planned"),
         }
     }
 

@@ -9,7 +9,7 @@ use kontiki_types::counter::{self, AddRefusal, Increment};
 use kontiki_types::lease::{EndStep, Life, Lifetime, Ttl};
 use kontiki_types::reshape::Reshape;
 use kontiki_types::txn::{Branch, Decision, Part, Step, StepReply, TxnStep};
-use kontiki_types::{Command, Epoch, Level, Op, Version, Write, encoding};
+use kontiki_types::{Command, Epoch, Level, Op, Reject, Reply, Version, Write, encoding};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -118,6 +118,19 @@ fn only_the_expiry_of_the_row_before_is_kept() {
             node.check_follower();
         }
     }
+}
+
+#[test]
+fn only_the_commands_of_older_programs_create_a_key_whose_ttl_is_to_be_kept() {
+    let mut node = with_a_lease();
+    let steps = vec![write(vec![keep("w")])(descriptor().epoch)];
+    let reply = node.apply(descriptor().id, Command::Strict { led_ms: None, stamp_ms: 0, after: Version::ZERO, steps });
+    let absent = Reject::ConditionFailed { index: u32::MAX - 4, key: internal("w"), version: None };
+    assert_eq!((reply, ttl(&node, "w")), (Reply::Steps(vec![StepReply::Rejected(absent)]), None));
+
+    apply(&mut node, 0, write(vec![keep("w")]));
+    assert_eq!(ttl(&node, "w"), Some(Ttl::Unlimited));
+    node.check_follower();
 }
 
 #[test]

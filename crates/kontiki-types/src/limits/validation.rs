@@ -15,6 +15,9 @@ use crate::read::{Changes, Read, Row, Scan};
 use crate::txn::{ReadRange, Txn};
 use crate::write::{Condition, Op, Write};
 
+/// What a rejection for exceeding `DELETE_RANGE_KEYS_MAX` says it has measured.
+pub const DELETED_KEYS: &str = "keys counted so far in a range that one write deletes in one partition";
+
 /// The maximum overhead per key in a batch get's response: framing, plus the response header's entry for the key's partition.
 const BATCH_GET_FRAME_BYTES: usize = 64;
 /// The maximum size of a batch get's response header, not counting its entries for partitions.

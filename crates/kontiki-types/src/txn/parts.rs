@@ -69,13 +69,17 @@ impl Txn {
         Some(parts)
     }
 
-    /// Returns whether the transaction has a paginated range delete, which stops early if it covers too many keys. Range deletes
-    /// are not paginated in a write with an else branch, or with a lease, TTL, append or add operation. Such a write is rejected
-    /// if its range has too many keys.
-    pub fn deletes_a_page(&self) -> bool {
-        self.otherwise.is_none()
-            && self.ops().any(|op| matches!(op, Op::DeleteRange { .. }))
+    /// Returns whether this is one page of a paged delete: a single range delete, without a condition or an else branch. Only
+    /// a page may stop at `limits::DELETE_RANGE_KEYS_MAX` keys. Any other write is applied whole, or rejected.
+    pub fn is_page(&self) -> bool {
+        matches!(self.write.ops[..], [Op::DeleteRange { .. }]) && self.write.conditions.is_empty() && self.otherwise.is_none()
+    }
+
+    /// Returns whether the write has a range delete that must be whole, but could stop early in a `Step::Write`.
+    pub fn needs_whole_ranges(&self) -> bool {
+        self.ops().any(|op| matches!(op, Op::DeleteRange { .. }))
             && self.ops().all(|op| op.level() == Level::FIRST)
+            && !self.is_page()
     }
 
     /// Returns whether the transaction attaches a key to a lease whose home key is outside `range`.

@@ -568,12 +568,14 @@ class DeleteOp(_message.Message):
     def __init__(self, key: _Optional[bytes] = ...) -> None: ...
 
 class DeleteRangeOp(_message.Message):
-    __slots__ = ("start", "end")
+    __slots__ = ("start", "end", "paged")
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    PAGED_FIELD_NUMBER: _ClassVar[int]
     start: bytes
     end: bytes
-    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
+    paged: bool
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., paged: bool = ...) -> None: ...
 
 class DeletePrefixOp(_message.Message):
     __slots__ = ("prefix",)

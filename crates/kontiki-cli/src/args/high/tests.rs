@@ -29,6 +29,7 @@ fn ranges_have_both_ends() {
         ("export --prefix a --after ab", "ab\0", "b"),
         ("delete --range a b", "a", "b"),
         ("delete --prefix x", "x", "y"),
+        ("delete --from x", "x", ""),
         ("delete --all", "", ""),
     ];
     for (line, start, end) in spans {
@@ -49,6 +50,7 @@ fn mistakes_are_found_before_anything_is_sent() {
         ("delete --prefix a --if-exists", "one key"),
         ("scan --endpoints ,", "has no address"),
         ("delete --prefix=", "every key"),
+        ("delete --from=", "every key"),
         ("status --explain", "--explain works with get,"),
         ("--explain server --data d", "--explain works with get,"),
     ] {

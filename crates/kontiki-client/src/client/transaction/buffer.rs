@@ -28,6 +28,8 @@ pub(super) struct Buffer {
     appends: Vec<Op<Bytes>>,
     /// The caller's conditions.
     pub(super) conditions: Vec<Condition<Bytes>>,
+    /// Why the transaction cannot commit, if one of its batches is invalid.
+    pub(super) mistake: Option<&'static str>,
 }
 
 impl Buffer {
@@ -139,15 +141,16 @@ impl Buffer {
     }
 
     /// Returns the write that commits the transaction. The caller's conditions follow `reads`.
-    pub(super) fn into_write(self, reads: Vec<Condition<Bytes>>) -> Write<Bytes> {
-        let Self { plain, mut ops, positions, cleared, appends, conditions: required } = self;
+    pub(super) fn into_write(self, reads: Vec<Condition<Bytes>>, level: Level) -> Write<Bytes> {
+        let Self { plain, mut ops, positions, cleared, appends, conditions: required, mistake: _ } = self;
         let mut conditions = reads;
         conditions.extend(required);
-        // If a write has only plain puts and deletes, the cluster truncates an oversized range delete instead of rejecting the
+        // If a write has only plain puts and deletes, an older leader truncates an oversized range delete instead of rejecting the
         // write. To get a rejection, add a range condition that always holds: the cluster rejects a condition whose range exceeds
         // the same size limit. That condition counts only stored keys, so also drop the transaction's own puts that a range
         // delete would remove.
-        if !cleared.is_empty() && ops.iter().chain(&appends).all(|op| op.level() == Level::FIRST) {
+        if level < Level::WHOLE_BATCHES && !cleared.is_empty() && ops.iter().chain(&appends).all(|op| op.level() == Level::FIRST)
+        {
             let last: Vec<_> = positions.values().flatten().map(|position| ops[*position].clone()).collect();
             ops.retain(|op| matches!(op, Op::DeleteRange { .. }));
             ops.extend(last);

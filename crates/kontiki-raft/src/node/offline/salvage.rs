@@ -186,7 +186,10 @@ fn command(entry: &Entry) -> Option<Command<&[u8]>> {
 fn without_requests(mut command: Command<&[u8]>) -> Bytes {
     match &mut command {
         Command::Writes { writes, .. } => writes.iter_mut().for_each(|write| write.request = None),
-        Command::Steps { steps, .. } | Command::Led { steps, .. } | Command::Raised { steps, .. } => {
+        Command::Steps { steps, .. }
+        | Command::Led { steps, .. }
+        | Command::Raised { steps, .. }
+        | Command::Strict { steps, .. } => {
             for step in steps {
                 match step {
                     Step::Write(write) => write.request = None,

@@ -8,7 +8,7 @@ use kontiki_storage::locks::Locks;
 use kontiki_storage::machine::{Access, Survey};
 use kontiki_storage::simulation;
 use kontiki_types::report::{Millis, StageTime};
-use kontiki_types::txn::{Spans, Step, StepReply, TxnStep};
+use kontiki_types::txn::{Spans, Step, StepReply, Txn, TxnStep};
 use kontiki_types::{
     CallError, Condition, Epoch, NodeId, Op, PartitionId, Reply, Retry, Version, Write, WriteReply, key, limits,
 };
@@ -141,6 +141,16 @@ impl Group {
                 return Ok(StepReply::Locked(holder));
             }
         }
+    }
+
+    /// Refuses a transaction whose part in this partition is known to need damaged data. Its coordinator would retry that step
+    /// beyond the caller's deadline, and the caller would not learn the reason.
+    pub async fn check_readable(&self, txn: &Txn) -> Result<(), CallError> {
+        if !self.reader().is_engine_damaged() {
+            return Ok(());
+        }
+        let write = Write { conditions: txn.write.conditions.clone(), ops: txn.ops().cloned().collect(), ..txn.write };
+        Box::pin(self.refuse_if_unreadable(&Step::Write(write))).await
     }
 
     /// Refuses a step that would stop the partition's only voter, because applying it would read damaged data.

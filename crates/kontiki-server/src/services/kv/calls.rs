@@ -152,7 +152,7 @@ impl KvService {
                 let reply = self.write_here(route, asked.body, time).await?;
                 return Ok(convert::put_response(self.answerer(route), &reply));
             }
-            let ((_, reply), header) = Box::pin(self.write_anywhere(asked.body.into(), time)).await?;
+            let ((_, reply), header) = Box::pin(self.write_anywhere(asked.body.into(), false, time)).await?;
             Ok(v1::PutResponse { header: Some(header), version: reply.version.0 })
         })
         .await
@@ -170,7 +170,7 @@ impl KvService {
                 let reply = self.write_here(route, asked.body, time).await?;
                 return Ok(convert::delete_response(self.answerer(route), &reply));
             }
-            let ((_, reply), header) = Box::pin(self.write_anywhere(asked.body.into(), time)).await?;
+            let ((_, reply), header) = Box::pin(self.write_anywhere(asked.body.into(), false, time)).await?;
             let from = Answerer { node: self.local.this().node, partition: Default::default() };
             Ok(v1::DeleteResponse { header: Some(header), ..convert::delete_response(from, &reply) })
         })
@@ -181,6 +181,7 @@ impl KvService {
         self.count("Kv/Write", async {
             self.space(&mut request)?;
             let others = std::mem::take(&mut request.participant_ids).into_iter().map(Into::into).collect();
+            let is_paged = convert::is_paged(&request).map_err(failed)?;
             let asked = convert::txn_of(request).map_err(failed)?;
             let adds = Adds::of(&asked.body);
             if let Some(route) = asked.route {
@@ -189,7 +190,7 @@ impl KvService {
                 adds.fill(branch, &reply.results, &mut response.results);
                 return Ok(v1::WriteResponse { took_else: branch == Branch::Else, ..response });
             }
-            let ((branch, reply), header) = Box::pin(self.write_anywhere(asked.body, time)).await?;
+            let ((branch, reply), header) = Box::pin(self.write_anywhere(asked.body, is_paged, time)).await?;
             let mut results: Vec<_> = reply.results.iter().cloned().map(op_result).collect();
             adds.fill(branch, &reply.results, &mut results);
             Ok(v1::WriteResponse { header: Some(header), version: reply.version.0, results, took_else: branch == Branch::Else })
