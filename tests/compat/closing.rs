@@ -121,7 +121,7 @@ async fn there_and_back(old: &Path) {
     run(&new, secret.expose(), "access open").await.expect_ok();
     nothing_failed(&load.end_beside(&before).await);
 
-    keyless.delete_range("", "").await.expect("it is open again");
+    keyless.delete_all().await.expect("it is open again");
     let plain = Load::start(&cluster).await;
     let others = OldClients::start(&cluster, old);
     roll(&mut cluster, &plain, &[1, 2, 3], ("KONTIKI_SECRET", "")).await;

@@ -90,6 +90,10 @@ impl Level {
     pub const TOKEN_AUTHORITIES: Self = Self(18);
     /// Backups that hold the time that a key has left. Older programs take it for a difference from the key's full TTL.
     pub const REMAINING_TTLS: Self = Self(18);
+    /// Every leader rejects a write whose range delete would stop early, so a transaction need not add a condition to that end.
+    pub const WHOLE_BATCHES: Self = Self(18);
+    /// `Command::Strict`, in which a put that keeps a TTL fails for an absent key.
+    pub const KEPT_TTLS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 }
