@@ -6,6 +6,7 @@ pub(crate) mod connector;
 mod frames;
 pub(crate) mod home;
 pub(crate) mod http2;
+pub(crate) mod lookup;
 pub(crate) mod monitor;
 pub(crate) mod names;
 
@@ -18,6 +19,7 @@ use kontiki_tls::{Credentials, Guard, Io, Tls};
 use kontiki_types::Error;
 use parking_lot::Mutex;
 
+use self::lookup::look_up;
 use self::names::Names;
 use crate::options::ClientOptions;
 
@@ -80,11 +82,6 @@ impl Dial for TcpDial {
     fn addresses_of_name(&self, addr: String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         Box::pin(async move { NAMES.addresses(addr.clone(), look_up(addr)).await })
     }
-}
-
-#[allow(clippy::disallowed_methods, reason = "this is the network seam of the client")]
-async fn look_up(addr: String) -> io::Result<Vec<SocketAddr>> {
-    tokio::net::lookup_host(addr).await.map(Vec::from_iter)
 }
 
 /// Wraps `dial` so that each connection begins with a name's address at index `first`.

@@ -79,6 +79,7 @@ pub use dial::{
     activity::{Activity, unless_stalled},
     connector::Connector,
     http2::Http2,
+    lookup::look_up,
     monitor::{KeepAlive, Monitored},
     names::Names,
     rotated,

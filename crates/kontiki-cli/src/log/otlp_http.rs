@@ -8,6 +8,7 @@ use axum::body::Body;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{HeaderMap, Request};
 use hyper_util::rt::TokioIo;
+use kontiki::{Dial as _, TcpDial};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::transform::common::tonic::ResourceAttributesWithSchema;
 use opentelemetry_proto::transform::trace::tonic::group_spans_by_resource_and_scope;
@@ -15,7 +16,6 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::trace::{SpanData, SpanExporter};
 use prost::Message as _;
-use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -59,8 +59,7 @@ impl HttpExporter {
 }
 
 async fn post(address: String, request: Request<Body>) -> Sent {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(TcpStream::connect(address).await?)).await?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(TcpDial.dial(address).await?)).await?;
     // Dropping the set closes the connection, also after a timeout.
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);

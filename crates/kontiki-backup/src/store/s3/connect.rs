@@ -14,6 +14,7 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Setting, AwsCredential, AwsCredentialProvider};
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::{ClientOptions, RetryConfig, StaticCredentialProvider};
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{NoProxy, Proxy, Url};
 
 use super::container::Agent;
@@ -48,7 +49,7 @@ impl S3 {
         let builder = reqwest::Client::builder().no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
         // Disable decompression, which other users of reqwest in the program may have enabled, and which hides the length of a
         // response.
-        let builder = builder.no_gzip().no_brotli().no_zstd().no_deflate();
+        let builder = builder.no_gzip().no_brotli().no_zstd().no_deflate().dns_resolver(Resolver);
         let builder = builder.timeout(timeout).connect_timeout(CONNECT_TIMEOUT.min(timeout)).user_agent("kontiki");
         // reqwest always gets a finished configuration, because it would need the host's default crypto provider to make one.
         let builder = match self.trusted()? {
@@ -160,6 +161,17 @@ impl S3 {
         let store = Arc::new(builder.build().map_err(|error| error.to_string())?);
         let deadline = retry::deadline(self.timeout.unwrap_or(TIMEOUT));
         Ok(Client { store, deadline, chunk_bytes: CHUNK_BYTES, secrets: self.secrets().into() })
+    }
+}
+
+/// Keeps lookups out of the blocking pool, which a scheduled backup shares with its node's disk.
+struct Resolver;
+
+impl Resolve for Resolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        // reqwest replaces port 0 by that of the URL.
+        let found = kontiki_client::look_up(format!("{}:0", name.as_str()));
+        Box::pin(async move { Ok(Box::new(found.await?.into_iter()) as Addrs) })
     }
 }
 
