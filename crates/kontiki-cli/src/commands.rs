@@ -115,7 +115,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         }
         Task::Doctor => doctor::run(&connect().await?, output).await,
         Task::Slow => slow::list(&connect().await?, output).await,
-        Task::Check(partition) => check::run(&connect().await?, output, partition).await,
+        Task::Check { partition, discard_diverged } => check::run(&connect().await?, output, partition, discard_diverged).await,
         Task::Console(listen) => console::run(with_keys().await?, output, listen).await,
         Task::Partition(task) => partition::run(&with_keys().await?, output, task).await,
         Task::Transactions => txn::list(&connect().await?, output).await,

@@ -234,16 +234,17 @@ impl Peers {
     }
 
     /// Asks a node for its fsync latency and the version of its access rules. Calls `refused` if that node rejects this one as
-    /// unauthenticated.
+    /// unauthenticated. `from_address` is this node's address, or empty if that node is known to be in the cluster.
     pub(crate) async fn ping(
         &self,
         own: &Identity,
+        from_address: String,
         to: NodeId,
         within: Duration,
         refused: impl FnOnce(),
     ) -> Result<v1::PingResponse, TransportError> {
         let mut client = self.client(to, Lane::Messages)?;
-        let call = client.ping(ping_request(own, to)).inspect_err(|status| {
+        let call = client.ping(v1::PingRequest { from_address, ..ping_request(own, to) }).inspect_err(|status| {
             if status.code() == Code::Unauthenticated {
                 refused();
             }
@@ -297,7 +298,7 @@ impl Peers {
 
 fn ping_request(own: &Identity, to: NodeId) -> v1::PingRequest {
     let cluster_id = Bytes::copy_from_slice(&own.cluster.0);
-    v1::PingRequest { cluster_id, to_node_id: to.0, from_node_id: own.node.0, padding: Bytes::new() }
+    v1::PingRequest { cluster_id, to_node_id: to.0, from_node_id: own.node.0, ..v1::PingRequest::default() }
 }
 
 /// Waits for the answer to one call.

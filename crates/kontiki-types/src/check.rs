@@ -69,14 +69,18 @@ impl CheckState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Finding {
-    /// When it was found, in ms since the Unix epoch.
+    /// When it was found, in ms since the Unix epoch, or 0 if that is not known.
     pub at_ms: u64,
     /// A description of the problem. It contains no keys and no values.
     pub detail: String,
     /// A description of the span in which the problem was found. It may contain keys.
     pub span: String,
-    /// The replicas that were stopped in order to be replaced. Empty if no majority agrees, in which case nothing was changed.
+    /// The replicas that were stopped in order to be replaced. Empty if no majority agrees, or if one has diverged.
     pub replaced: Vec<Replica>,
+    /// The replicas that differ from a majority, and may hold the only copy of some writes. They stay stopped with their data until
+    /// a check is told to discard it. Such a finding is returned to the caller, but never stored.
+    #[serde(skip)]
+    pub diverged: Vec<Replica>,
 }
 
 /// The result of comparing the replicas of a partition in one span of its keys.
@@ -99,6 +103,16 @@ pub struct CheckedSpan {
 }
 
 impl CheckedSpan {
+    /// Returns the result for a partition that is checked no further, because some of its `replicas` have diverged.
+    #[doc(hidden)]
+    pub fn of_diverged(partition: PartitionId, replicas: usize, diverged: Vec<Replica>, at_ms: u64) -> Self {
+        let details: Vec<_> =
+            diverged.iter().map(|one| format!("replica {} on {} has diverged from the majority", one.id, one.node)).collect();
+        let span = "of the whole partition".to_owned();
+        let finding = Finding { at_ms, detail: details.join("; "), span, replaced: Vec::new(), diverged };
+        Self { partition, replicas: replicas as u32, finding: Some(finding), ..Self::default() }
+    }
+
     /// Returns whether this is the partition's last span.
     pub fn is_last(&self) -> bool {
         self.next.is_empty()
@@ -158,8 +172,15 @@ pub type PageReply = Result<Digest, String>;
 /// A request that belongs to a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckCall {
-    /// Asks the partition's leader to check the span that begins at a position.
-    Span(Route, Bytes),
+    /// Asks the partition's leader to check one span.
+    Span {
+        /// The partition and its epoch.
+        route: Route,
+        /// The position at which the span begins.
+        from: Bytes,
+        /// Whether replicas that differ from a majority are replaced.
+        discard_diverged: bool,
+    },
     /// The leader asks one replica for a digest.
     Page(PageRequest),
 }
@@ -181,7 +202,8 @@ mod tests {
     #[test]
     fn golden_commands() {
         let replaced = vec![Replica { id: ReplicaId(3), node: NodeId(4), role: Role::Voter }];
-        let finding = Some((Finding { at_ms: 9, detail: "d".into(), span: "s".into(), replaced }, "f".into()));
+        let finding =
+            Some((Finding { at_ms: 9, detail: "d".into(), span: "s".into(), replaced, diverged: Vec::new() }, "f".into()));
         let state = CheckState { begun: 5, next: "n".into(), done_ppm: 6, started_ms: 7, completed_ms: 8, finding };
         let end = CheckCommand::End { epoch: Epoch { conf: 1, bounds: 2 }, state };
         let encoded = |command| encoding::encode(&Command::<Bytes>::Check(Box::new(command)));

@@ -86,6 +86,8 @@ impl Level {
     pub const LOGINS: Self = Self(16);
     /// Higher limits on the operations and conditions of one write, and `Command::Raised`.
     pub const WRITE_LIMITS: Self = Self(17);
+    /// Checks that replace a diverged replica only if their request says so. An older leader ignores that field.
+    pub const KEEPING_CHECKS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use futures::TryStreamExt as _;
 use kontiki::testing::dice::Dice;
 use kontiki::testing::{Builder, Cluster, Outcome};
-use kontiki::{NodeId, Problem, ScanOptions};
+use kontiki::{NodeId, Problem, ReplicaCheck, ScanOptions};
 use tokio::time::sleep;
 
 use super::{NOTICED_WITHIN, Operator, SECOND, VALUE};
@@ -37,7 +37,15 @@ impl Operator {
 
     /// Runs `kontiki check`, and returns whether every partition passes.
     pub(super) async fn check(&self) -> Outcome<bool> {
-        let mut check = self.cluster.client().await?.with_timeout(3 * SECOND).check_replicas();
+        Self::passes(self.cluster.client().await?.with_timeout(3 * SECOND).check_replicas()).await
+    }
+
+    /// Runs `kontiki check --discard-diverged`.
+    pub(super) async fn discard_diverged(&self) -> Outcome<bool> {
+        Self::passes(self.cluster.client().await?.with_timeout(3 * SECOND).check_replicas().discard_diverged()).await
+    }
+
+    async fn passes(mut check: ReplicaCheck) -> Outcome<bool> {
         let mut passes = true;
         while let Some(span) = check.next().await? {
             passes &= span.finding.is_none();
@@ -57,8 +65,10 @@ impl Operator {
             // A change that is refused during the repair is repeated in the next round.
             let _ = self.cluster.client().await?.set_replicas(3).await;
         }
-        if listed.iter().any(|one| one.remedy.contains("`kontiki check")) {
-            // A check that fails during the repair is repeated in the next round.
+        // A check that fails during the repair is repeated in the next round.
+        if listed.iter().any(|one| one.remedy.contains("`kontiki check --discard-diverged`")) {
+            let _ = self.discard_diverged().await;
+        } else if listed.iter().any(|one| one.remedy.contains("`kontiki check")) {
             let _ = self.check().await;
         }
         Ok(())

@@ -208,7 +208,7 @@ fn has_diverged(cluster: &Cluster, node: u64) -> Outcome<bool> {
 }
 
 #[test]
-fn a_diverged_replica_stays_stopped_until_a_check_is_requested() {
+fn a_diverged_replica_stays_stopped_until_a_check_is_told_to_discard_it() {
     builder(1, 3, 3).run(|cluster| async move {
         let mut operator = with_a_fork(cluster, 0).await?;
         operator.start([3], NOTICED_WITHIN).await?;
@@ -223,7 +223,11 @@ fn a_diverged_replica_stays_stopped_until_a_check_is_requested() {
 
         operator.start([1], NOTICED_WITHIN).await?;
         assert!(has_diverged(&operator.cluster, 3)?, "the check after a restart has replaced it");
-        operator.check().await?;
+        assert!(!operator.check().await?);
+        operator.supervise(4).await?;
+        assert!(has_diverged(&operator.cluster, 3)?, "a plain check has replaced it");
+
+        operator.discard_diverged().await?;
         while has_diverged(&operator.cluster, 3)? {
             sleep(SECOND / 4).await;
         }

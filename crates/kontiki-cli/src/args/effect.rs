@@ -70,7 +70,7 @@ fn obeyed(task: &Task) -> Vec<Options> {
         | Task::LocalStatus { .. }
         | Task::Slow
         | Task::Doctor
-        | Task::Check(_)
+        | Task::Check { .. }
         | Task::Partition(PartitionTask::Settings(_))
         | Task::Nodes
         | Task::CanStop { .. }

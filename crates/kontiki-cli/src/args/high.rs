@@ -159,7 +159,7 @@ pub enum Task {
     /// List the problems of the cluster.
     Doctor,
     /// Compare the replicas of one partition, or of all if `None`.
-    Check(Option<PartitionId>),
+    Check { partition: Option<PartitionId>, discard_diverged: bool },
     /// Show or change the partitions.
     Partition(PartitionTask),
     /// Serve the web console at this address.
@@ -407,7 +407,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         Command::Status(_) => Task::Status,
         Command::Doctor => Task::Doctor,
         Command::Slow => Task::Slow,
-        Command::Check(args) => Task::Check(args.partition),
+        Command::Check(args) => Task::Check { partition: args.partition, discard_diverged: args.discard_diverged },
         Command::Console(args) => Task::Console(args.listen),
         Command::Txn(TxnCommand::List) => Task::Transactions,
         Command::Partitions => Task::Partition(PartitionTask::List),

@@ -209,7 +209,7 @@ pub enum Command {
     Doctor,
     /// List the recent slow calls of all nodes, and where they spent their time
     Slow,
-    /// Compare the replicas of each partition now, and replace those that differ
+    /// Compare the replicas of each partition now, and report those that differ
     Check(CheckArgs),
     /// Serve a read-only web console on this machine, and print a link to it
     Console(ConsoleArgs),

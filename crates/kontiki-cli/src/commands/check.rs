@@ -20,10 +20,11 @@ const NAMED_MAX: usize = 8;
 
 /// Checks one partition or all of them. Exits with 1 if a check found a problem, and otherwise with 3 if a partition could not be
 /// checked.
-pub async fn run(client: &Client, output: Output, only: Option<PartitionId>) -> Result<(), Stop> {
+pub async fn run(client: &Client, output: Output, only: Option<PartitionId>, discard_diverged: bool) -> Result<(), Stop> {
     let started = Instant::now();
     let down = down_nodes(client).await;
-    let mut check = Check { client, format: output.format, bar: bar(None), down, outcomes: Vec::new(), printed: Ok(()) };
+    let mut check =
+        Check { client, discard_diverged, format: output.format, bar: bar(None), down, outcomes: Vec::new(), printed: Ok(()) };
     let ended = match only {
         Some(partition) => check.partition(partition).await.map(drop),
         None => check.all().await,
@@ -61,6 +62,7 @@ async fn down_nodes(client: &Client) -> Vec<NodeId> {
 /// The state of a running `check` command.
 struct Check<'a> {
     client: &'a Client,
+    discard_diverged: bool,
     format: OutputFormat,
     bar: ProgressBar,
     /// The nodes that are down. Partitions with a voter on one of them are skipped, because their checks would only time out.
@@ -104,6 +106,9 @@ impl Check<'_> {
         if outcome.error.is_none() {
             let compared = async {
                 let mut check = client.check_partition(partition).await?;
+                if self.discard_diverged {
+                    check = check.discard_diverged();
+                }
 
                 // Read the range's end again, because `check_partition` has refreshed the partition map.
                 end = range_end().or(end.take());
@@ -181,8 +186,12 @@ impl Outcome {
         for finding in &self.findings {
             let [detail, span, outcome] = findings::describe(finding);
             lines.push(format!("{partition}: FAILED: {detail}"));
-            lines.extend([span, outcome].map(|line| format!("    {line}")));
-            lines.extend(finding.replaced.is_empty().then(|| "    any keys after this span were not checked".to_owned()));
+            if finding.diverged.is_empty() {
+                lines.extend([span, outcome].map(|line| format!("    {line}")));
+                lines.extend(finding.replaced.is_empty().then(|| "    any keys after this span were not checked".to_owned()));
+            } else {
+                lines.push(format!("    {outcome}"));
+            }
             lines.push(format!("    what to do: {}", findings::advice(partition, finding)));
         }
         let amount = format!("{}, {}", counted(self.records, "record"), show_bytes(self.bytes));

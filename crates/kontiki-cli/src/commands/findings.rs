@@ -1,7 +1,7 @@
 //! Presents the findings of replica checks for `check` and `partitions`. The text of a finding comes from a node, so
 //! control characters in it are escaped.
 
-use kontiki::{Finding, PartitionId};
+use kontiki::{Finding, PartitionId, Replica};
 use serde_json::{Value, json};
 
 use crate::encoding::Encoding;
@@ -14,6 +14,9 @@ fn replaced_nodes(finding: &Finding) -> String {
 pub fn describe(finding: &Finding) -> [String; 3] {
     let nodes = replaced_nodes(finding);
     let outcome = match finding.replaced.len() {
+        0 if !finding.diverged.is_empty() => {
+            "a diverged replica is stopped and keeps its data, because it may hold the only copy of some writes".to_owned()
+        }
         0 => "no majority agrees, so no replica was replaced, and reads may fail or return wrong data".to_owned(),
         1 => format!("the replica on {nodes} was stopped, to be replaced by a new copy"),
         _ => format!("the replicas on {nodes} were stopped, to be replaced by new copies"),
@@ -24,6 +27,13 @@ pub fn describe(finding: &Finding) -> [String; 3] {
 
 /// Returns advice on what the operator should do about a finding.
 pub fn advice(partition: PartitionId, finding: &Finding) -> String {
+    if !finding.diverged.is_empty() {
+        return format!(
+            "save those writes if you need them (docs/operate/repair.md#a-replica-has-diverged); then run `kontiki check \
+             --partition {partition} --discard-diverged`"
+        );
+    }
+
     let repair = if finding.replaced.is_empty() {
         "repair the partition as \"Without a majority\" in docs/operate/repair.md describes".to_owned()
     } else {
@@ -35,13 +45,21 @@ pub fn advice(partition: PartitionId, finding: &Finding) -> String {
 
 /// Converts a finding to JSON.
 pub fn to_json(finding: &Finding) -> Value {
-    let replaced = finding.replaced.iter().map(|replica| json!({ "node": replica.node.0, "replica": replica.id.0 }));
-    json!({ "at_ms": finding.at_ms, "detail": finding.detail, "span": finding.span, "replaced": replaced.collect::<Value>() })
+    let listed = |replicas: &[Replica]| -> Value {
+        replicas.iter().map(|replica| json!({ "node": replica.node.0, "replica": replica.id.0 })).collect()
+    };
+    json!({
+        "at_ms": finding.at_ms,
+        "detail": finding.detail,
+        "span": finding.span,
+        "replaced": listed(&finding.replaced),
+        "diverged": listed(&finding.diverged),
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use kontiki::{NodeId, Replica, ReplicaId, Role};
+    use kontiki::{NodeId, ReplicaId, Role};
 
     use super::*;
 
@@ -58,7 +76,12 @@ mod tests {
         finding.replaced.push(Replica { id: ReplicaId(7), node: NodeId(3), role: Role::Voter });
         assert!(describe(&finding)[2].contains("the replica on n3 was stopped"));
         let replaced = json!([{ "node": 3, "replica": 7 }]);
-        let expected = json!({ "at_ms": u64::MAX, "detail": "two\nlines", "span": "from \u{1b}[2J", "replaced": replaced });
+        let expected =
+            json!({ "at_ms": u64::MAX, "detail": "two\nlines", "span": "from \u{1b}[2J", "replaced": replaced, "diverged": [] });
         assert_eq!(to_json(&finding), expected);
+
+        finding.diverged = std::mem::take(&mut finding.replaced);
+        assert!(describe(&finding)[2].contains("keeps its data"));
+        assert!(advice(PartitionId(2), &finding).ends_with("`kontiki check --partition p2 --discard-diverged`"));
     }
 }

@@ -1,11 +1,17 @@
 //! Replica checks that a caller starts explicitly. A check compares the data of a partition's replicas.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use kontiki_types::check::{CheckedSpan, PageReply, PageRequest};
+use futures::future::join_all;
+use kontiki_types::check::{CheckedSpan, DIVERGED, PageReply, PageRequest};
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Error, KeyRange, NodeId, PartitionId, Reject};
+use kontiki_types::{CallError, Descriptor, Error, KeyRange, Level, NodeId, PartitionId, Reject};
 
 use super::Client;
+
+/// The timeout of a request for a node's status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A comparison of replicas in progress. It advances only while [`ReplicaCheck::next`] is awaited.
 #[derive(Debug)]
@@ -16,17 +22,24 @@ pub struct ReplicaCheck {
     remaining: Option<KeyRange>,
     /// The partition that is partly checked, and the position of its next span.
     resume: Option<(Route, Bytes)>,
+    discard_diverged: bool,
 }
 
 impl ReplicaCheck {
+    /// Replaces the replicas that differ from a majority by copies of the majority's. **This deletes the writes that only they
+    /// hold,** as after most nodes were started on snapshots of their volumes.
+    pub fn discard_diverged(self) -> Self {
+        Self { discard_diverged: true, ..self }
+    }
+
     /// Checks the next span (a part of one partition's key range), which takes about half a second. Returns `None` once all spans
     /// have been checked. After an error, the next call tries the same span again.
     ///
     /// A partition that is split or merged meanwhile is checked again from its start.
     pub async fn next(&mut self) -> Result<Option<CheckedSpan>, Error> {
         let Some(remaining) = self.remaining.clone() else { return Ok(None) };
-        let checked = self.client.router().check_span(&remaining.start, self.resume.as_ref(), self.client.call()).await;
-        let (descriptor, span) = checked.map_err(|error| self.client.failed(error))?;
+        let checked = self.client.check_span(&remaining.start, self.resume.as_ref(), self.discard_diverged).await;
+        let (descriptor, span) = checked?;
         self.resume = (!span.is_last()).then(|| (descriptor.route(), span.next.clone()));
         if span.is_last() {
             let end = descriptor.range.end;
@@ -38,8 +51,9 @@ impl ReplicaCheck {
 
 /// Replica checks. The cluster also runs them by itself, once a week by default.
 impl Client {
-    /// Compares the replicas of all partitions, in all namespaces, span by span. A replica that differs from a majority is stopped
-    /// and replaced. Requires the permission `admin`, and every voter of a partition must answer.
+    /// Compares the replicas of all partitions, in all namespaces, span by span. A replica that differs from a majority is stopped,
+    /// and keeps its data unless you call [`ReplicaCheck::discard_diverged`]. One that cannot be read is replaced. Requires the
+    /// permission `admin`, and every voter of a partition must answer.
     ///
     /// ```no_run
     /// # async fn check(client: kontiki_client::Client) -> Result<(), kontiki_client::Error> {
@@ -52,7 +66,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn check_replicas(&self) -> ReplicaCheck {
-        ReplicaCheck { client: self.clone(), remaining: Some(KeyRange::default()), resume: None }
+        ReplicaCheck { client: self.clone(), remaining: Some(KeyRange::default()), resume: None, discard_diverged: false }
     }
 
     /// Like [`Client::check_replicas`], for the keys that one partition holds now.
@@ -66,7 +80,47 @@ impl Client {
     /// Checks the first span of the partition that holds an internal key.
     #[doc(hidden)]
     pub async fn check_first_span(&self, key: &[u8]) -> Result<CheckedSpan, Error> {
-        self.router().check_span(key, None, self.call()).await.map(|(_, span)| span).map_err(|error| self.failed(error))
+        self.check_span(key, None, false).await.map(|(_, span)| span)
+    }
+
+    async fn check_span(
+        &self,
+        key: &[u8],
+        resume: Option<&(Route, Bytes)>,
+        discard_diverged: bool,
+    ) -> Result<(Descriptor, CheckedSpan), Error> {
+        // The leader may be of a release that discards a diverged replica unasked.
+        if !discard_diverged
+            && resume.is_none()
+            && self.map().level < Level::KEEPING_CHECKS
+            && let Some(found) = self.find_diverged(key).await
+        {
+            return Ok(found);
+        }
+        self.router().check_span(key, resume, discard_diverged, self.call()).await.map_err(|error| self.failed(error))
+    }
+
+    /// Looks for diverged replicas of the partition that holds `key` in the statuses of its nodes. Silent nodes are skipped, because
+    /// a check fails without them.
+    async fn find_diverged(&self, key: &[u8]) -> Option<(Descriptor, CheckedSpan)> {
+        let map = self.refresh_map().await.ok()?;
+        let descriptor = map.lookup(key)?;
+        let brief = self.with_timeout(STATUS_TIMEOUT);
+        let asked: Vec<_> = descriptor.replicas.iter().map(|one| brief.router().status(&map, one.node, brief.call())).collect();
+
+        let mut diverged = Vec::new();
+        for (replica, status) in descriptor.replicas.iter().zip(join_all(asked).await) {
+            let Ok(status) = status else { continue };
+            let fault = status.partitions.iter().find(|one| one.id == descriptor.id).and_then(|one| one.fault.as_ref());
+            if fault.is_some_and(|fault| fault.contains(DIVERGED)) {
+                diverged.push(*replica);
+            }
+        }
+
+        if diverged.is_empty() {
+            return None;
+        }
+        Some((descriptor.clone(), CheckedSpan::of_diverged(descriptor.id, descriptor.replicas.len(), diverged, 0)))
     }
 
     /// Asks one node for the digest of one page of its replica's data, on behalf of the partition's leader.

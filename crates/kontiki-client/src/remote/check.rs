@@ -16,8 +16,9 @@ impl Remote {
         let mut node = DiagnosticsClient::new(self.node.channel.clone());
         Box::pin(async move {
             match call {
-                CheckCall::Span(route, from) => {
-                    let request = this.request(v1::CheckSpanRequest { route: Some(convert::route_to(route)), from }, timeout);
+                CheckCall::Span { route, from, discard_diverged } => {
+                    let wire = v1::CheckSpanRequest { route: Some(convert::route_to(route)), from, discard_diverged };
+                    let request = this.request(wire, timeout);
                     Ok(CheckReply::Span(this.call(timeout, false, node.check_span(request)).await?.into_inner().into()))
                 }
                 CheckCall::Page(page) => {

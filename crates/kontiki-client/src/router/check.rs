@@ -20,6 +20,7 @@ impl Router {
         &self,
         key: &[u8],
         resume: Option<&(Route, Bytes)>,
+        discard_diverged: bool,
         mut call: Call,
     ) -> Result<(Descriptor, CheckedSpan), CallError> {
         self.await_level(Level::REPLICA_CHECKS, "replica checks", &mut call).await?;
@@ -32,7 +33,7 @@ impl Router {
         let send = |target: &Target, descriptor: Descriptor, time| {
             let is_same = |route: &Route| (route.partition, route.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds);
             let from = resume.filter(|(route, _)| is_same(route)).map(|(_, from)| from.clone()).unwrap_or_default();
-            let reply = target.endpoint.check(CheckCall::Span(target.route, from), time);
+            let reply = target.endpoint.check(CheckCall::Span { route: target.route, from, discard_diverged }, time);
 
             let clearest = clearest.clone();
             let since = Instant::now();

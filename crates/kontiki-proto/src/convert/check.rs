@@ -7,8 +7,9 @@ use super::map::{replica, replica_to};
 use crate::v1;
 
 impl From<Finding> for v1::Finding {
-    fn from(Finding { at_ms, detail, span, replaced, .. }: Finding) -> Self {
-        Self { at_ms, detail, span, replaced: replaced.iter().map(replica_to).collect() }
+    fn from(Finding { at_ms, detail, span, replaced, diverged, .. }: Finding) -> Self {
+        let [replaced, diverged] = [replaced, diverged].map(|replicas| replicas.iter().map(replica_to).collect::<Vec<_>>());
+        Self { at_ms, detail, span, replaced, diverged }
     }
 }
 
@@ -19,6 +20,7 @@ impl From<v1::Finding> for Finding {
         finding.detail = wire.detail;
         finding.span = wire.span;
         finding.replaced = wire.replaced.into_iter().map(replica).collect();
+        finding.diverged = wire.diverged.into_iter().map(replica).collect();
         finding
     }
 }

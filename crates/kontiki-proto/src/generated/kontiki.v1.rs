@@ -5495,6 +5495,10 @@ pub struct PingRequest {
     /// Ignored. It makes the ping fill the largest packets, to test whether the network carries them.
     #[prost(bytes = "bytes", tag = "4")]
     pub padding: ::prost::bytes::Bytes,
+    /// The sender's address, unless the receiver has answered the previous ping. A receiver that has lost its disk finds its cluster
+    /// there.
+    #[prost(string, tag = "5")]
+    pub from_address: ::prost::alloc::string::String,
 }
 /// The response to `Ping`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6839,6 +6843,10 @@ pub struct CheckSpanRequest {
     /// Empty for the partition's first span, otherwise `next` of the previous response.
     #[prost(bytes = "bytes", tag = "2")]
     pub from: ::prost::bytes::Bytes,
+    /// Whether replicas that differ from a majority are replaced, which deletes the writes that only they hold. Below cluster level
+    /// 18, the leader may be of a release that always does so.
+    #[prost(bool, tag = "3")]
+    pub discard_diverged: bool,
 }
 /// The response to `CheckSpan`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6874,9 +6882,12 @@ pub struct Finding {
     /// The span in which it was found, in words. It may contain keys.
     #[prost(string, tag = "3")]
     pub span: ::prost::alloc::string::String,
-    /// The replicas that were stopped in order to be replaced. Empty if no majority agrees.
+    /// The replicas that were stopped in order to be replaced. Empty if no majority agrees, or if one has diverged.
     #[prost(message, repeated, tag = "4")]
     pub replaced: ::prost::alloc::vec::Vec<Replica>,
+    /// The replicas that differ from a majority, and stay stopped with their data until a check has `discard_diverged`.
+    #[prost(message, repeated, tag = "5")]
+    pub diverged: ::prost::alloc::vec::Vec<Replica>,
 }
 /// A leader's request for the checksum of one page of a replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7032,7 +7043,7 @@ pub mod diagnostics_client {
             self.inner.unary(req, path, codec).await
         }
         /// Compares the replicas of a partition in one span of its keys, which takes about half a second. A replica that differs from a
-        /// majority is stopped and replaced. Call the partition's leader. Requires the permission `admin` and cluster level 14.
+        /// majority is stopped, and keeps its data. Call the partition's leader. Requires the permission `admin` and cluster level 14.
         pub async fn check_span(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckSpanRequest>,
@@ -7116,7 +7127,7 @@ pub mod diagnostics_server {
             tonic::Status,
         >;
         /// Compares the replicas of a partition in one span of its keys, which takes about half a second. A replica that differs from a
-        /// majority is stopped and replaced. Call the partition's leader. Requires the permission `admin` and cluster level 14.
+        /// majority is stopped, and keeps its data. Call the partition's leader. Requires the permission `admin` and cluster level 14.
         async fn check_span(
             &self,
             request: tonic::Request<super::CheckSpanRequest>,

@@ -50,9 +50,9 @@ implement!(
         }
 
         async fn check_span(&self, request: Request<v1::CheckSpanRequest>) -> Result<Response<v1::CheckSpanResponse>, Status> {
-            let call = |v1::CheckSpanRequest { route, from }| {
+            let call = |v1::CheckSpanRequest { route, from, discard_diverged }| {
                 let route = route.ok_or_else(|| Reject::invalid("the request has no route; take one from Cluster.Partitions"))?;
-                Ok(CheckCall::Span(convert::route_from(route), from))
+                Ok(CheckCall::Span { route: convert::route_from(route), from, discard_diverged })
             };
             let response = |reply| if let CheckReply::Span(span) = reply { Some(span.into()) } else { None };
             self.check("Diagnostics/CheckSpan", request, call, response).await

@@ -44,7 +44,7 @@ fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found
         let wrong: Vec<_> = positions.iter().map(|at| replicas[*at]).collect();
         let repair = async {
             wrong.iter().try_for_each(|replica| scene.set_value(replica.node, KEY, WRONG))?;
-            let returned = if found == Found::OnRequest { Some(scene.first_finding().await?.ok_or("no finding")?) } else { None };
+            let returned = if found == Found::OnRequest { Some(scene.discard().await?.ok_or("no finding")?) } else { None };
             let witness = before.replicas.iter().find(|replica| !wrong.contains(replica)).ok_or("no replica is right")?.node;
             scene.until("the finding is stored", || scene.finding(witness).is_some()).await?;
 
@@ -151,10 +151,38 @@ fn a_restart_of_all_nodes_compares_the_replicas_and_a_rolling_one_does_not() {
         assert_eq!(scene.descriptor().await?, before);
         assert_eq!(scene.read_on(N3).await?, None);
 
-        assert_eq!(scene.first_finding().await?.ok_or("no finding")?.replaced, before.replicas[2..]);
+        assert_eq!(scene.discard().await?.ok_or("no finding")?.replaced, before.replicas[2..]);
         scene.until("the replica is deleted", || scene.replica(N3).is_none()).await?;
         Ok(())
     });
+}
+
+#[test]
+fn a_requested_check_keeps_a_replica_that_differs_until_it_is_told_to_discard_it() {
+    // The first node leads. At the lower level, the client finds a diverged replica without the leader.
+    for (node, level) in [(N3, Level::NEWEST), (N1, Level::NEWEST), (N3, Level::WRITE_LIMITS)] {
+        let builder = Cluster::builder().options(move |options| {
+            options.balance = false;
+            options.level_max = level;
+        });
+        run(builder.machines(|host| host.set_check_period(Duration::MAX)), move |scene| async move {
+            let before = scene.descriptor().await?;
+            let wrong = vec![*before.replica_on(node).ok_or("it has one")?];
+            scene.set_value(node, KEY, WRONG)?;
+            for _ in ["it is found", "it is known"] {
+                let finding = scene.first_finding().await?.ok_or("no finding")?;
+                assert!(finding.diverged == wrong && finding.replaced.is_empty(), "{finding:?}");
+
+                // A removal would begin within a second.
+                sleep(Duration::from_secs(3)).await;
+                assert!(scene.replica(node).is_some_and(|replica| replica.has_diverged()));
+                assert_eq!(scene.descriptor().await?, before);
+            }
+
+            assert_eq!(scene.discard().await?.ok_or("no finding")?.replaced, wrong);
+            scene.until("the replica is deleted", || scene.replica(node).is_none()).await
+        });
+    }
 }
 
 #[test]
@@ -163,7 +191,7 @@ fn a_stopped_replica_serves_no_read_and_its_repair_survives_crashes() {
         let before = scene.descriptor().await?;
         scene.set_value(N3, KEY, WRONG)?;
         assert_eq!(scene.read_on(N3).await?.as_deref(), Some(WRONG));
-        scene.first_finding().await?.ok_or("no finding")?;
+        scene.discard().await?.ok_or("no finding")?;
         let is_stopped = || scene.replica(N3).is_some_and(|replica| replica.fault().is_some());
         scene.until("the replica stops", is_stopped).await?;
         // Crash the leader. The one healthy replica that remains is not a majority, so the stopped replica cannot be removed.
@@ -234,7 +262,7 @@ fn a_check_continues_across_a_split_and_skips_no_key() {
         let ended: Vec<_> = spans.iter().filter(|span| span.is_last()).map(|span| Some(span.partition)).collect();
         assert_eq!(ended, [left, right], "{spans:#?}");
         let found: Vec<_> =
-            spans.iter().filter_map(|span| Some((Some(span.partition), span.finding.as_ref()?.replaced.first()?.node))).collect();
+            spans.iter().filter_map(|span| Some((Some(span.partition), span.finding.as_ref()?.diverged.first()?.node))).collect();
         assert_eq!(found, [(right, N3)], "{spans:#?}");
         Ok(())
     });
@@ -308,7 +336,7 @@ fn nothing_is_proposed_below_the_level_of_replica_checks() {
         let error = scene.client.with_timeout(Duration::from_secs(3)).check_replicas().next().await.expect_err("too early");
         assert!(error.to_string().contains("replica checks need cluster level 14"), "{error}");
         // A plain gRPC caller does not check the cluster level first, so the node itself must refuse the call.
-        let call = CheckCall::Span(scene.descriptor().await?.route(), Bytes::new());
+        let call = CheckCall::Span { route: scene.descriptor().await?.route(), from: Bytes::new(), discard_diverged: false };
         let checked =
             scene.cluster.on(N1, |node| async move { node.endpoint().check(call, Duration::from_secs(1)).await }).await?;
         assert!(checked.as_ref().is_err_and(|error| error.to_string().contains("level")), "{checked:?}");

@@ -115,7 +115,15 @@ impl Scene {
 
     /// Checks all partitions, up to the first finding.
     pub(super) async fn first_finding(&self) -> Outcome<Option<Finding>> {
-        let mut check = self.client.check_replicas();
+        Self::first_finding_of(self.client.check_replicas()).await
+    }
+
+    /// Like [`Scene::first_finding`], but has the replicas that differ replaced.
+    pub(super) async fn discard(&self) -> Outcome<Option<Finding>> {
+        Self::first_finding_of(self.client.check_replicas().discard_diverged()).await
+    }
+
+    async fn first_finding_of(mut check: kontiki_client::ReplicaCheck) -> Outcome<Option<Finding>> {
         while let Some(span) = check.next().await? {
             if span.finding.is_some() {
                 return Ok(span.finding);

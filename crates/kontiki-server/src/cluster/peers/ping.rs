@@ -22,10 +22,19 @@ use crate::transport::Peers;
 /// The interval between pings.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
+/// Returns the time within which a node that runs pings each other member. A round lasts as long as its slowest ping.
+pub(crate) fn arrives_within(lease: Duration) -> Duration {
+    REQUEST_TIMEOUT.max(slow_after(lease)) + ASK_EVERY
+}
+
+/// A leader must renew its lease before it ends, so a round trip may take only a part of it.
+fn slow_after(lease: Duration) -> Duration {
+    lease * 2 / 3
+}
+
 /// Pings the other members until the node stops. `lease` is Raft's leader lease.
 pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) {
-    // A leader must renew its lease before it ends, so a round trip may take only a part of it.
-    let slow_after = lease * 2 / 3;
+    let slow_after = slow_after(lease);
     let mut ticks = interval(ASK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -39,11 +48,14 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
         this.peers.keep_only(&others);
 
+        let has_answered = this.peers.answered();
         let asked = join_all(others.iter().map(|node| async {
+            let own_addr = if has_answered.get(node) == Some(&true) { String::new() } else { this.own.info().addr };
             let since = Instant::now();
             // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
-            let answered =
-                transport.ping(this.own.identity(), *node, REQUEST_TIMEOUT.max(slow_after), || this.access.end_plaintext()).await;
+            let answered = transport
+                .ping(this.own.identity(), own_addr, *node, REQUEST_TIMEOUT.max(slow_after), || this.access.end_plaintext())
+                .await;
             let answer = answered.as_ref().ok().cloned();
             this.peers.note(*node, since, answered.map(drop), slow_after);
 

@@ -11,10 +11,10 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kontiki_client::{Endpoint as _, backoff};
+use kontiki_client::backoff;
 use kontiki_placement::change;
 use kontiki_raft::Group;
-use kontiki_types::check::{CheckState, DIVERGED, ROUND_PPM};
+use kontiki_types::check::{CheckState, ROUND_PPM};
 use kontiki_types::{CallError, Descriptor, Error, ErrorKind, Level, NodeId, PartitionId, ReplicaId, Role};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -28,8 +28,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const SPAN_WITHIN: Duration = Duration::from_secs(60);
 /// The timeout of a request to another partition's leader.
 const CALL_WITHIN: Duration = Duration::from_secs(5);
-/// The timeout of a request for another node's status.
-const STATUS_WITHIN: Duration = Duration::from_secs(1);
 /// The bounds of the pause between attempts at a repair. It doubles while the repair makes no progress.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(8);
@@ -133,25 +131,6 @@ fn is_damaged(peers: &KnownPeers, peer: NodeId) -> bool {
     peers.condition(peer).is_some_and(|peer| peer.is_damaged)
 }
 
-/// Returns whether a replica of a partition reports that it has diverged. A leader cannot tell a node's request for a check from
-/// an operator's, and would replace that replica. Silent nodes are skipped, because a check fails without them.
-async fn has_diverged_replica(this: &ThisNode, descriptor: &Descriptor) -> bool {
-    if this.replicas.get(descriptor.id).is_some_and(|group| group.has_diverged()) {
-        return true;
-    }
-
-    for replica in &descriptor.replicas {
-        let addr = this.map.addr(replica.node).filter(|_| replica.node != this.node);
-        let Some(member) = addr.and_then(|addr| this.network.member_at(&addr).ok()) else { continue };
-        let Ok(status) = member.status(this.network.allow(STATUS_WITHIN, 3)).await else { continue };
-        let fault = status.partitions.into_iter().find(|one| one.id == descriptor.id).and_then(|one| one.fault);
-        if fault.is_some_and(|fault| fault.contains(DIVERGED)) {
-            return true;
-        }
-    }
-    false
-}
-
 /// Starts the removal of replicas, after cancelling any change that is under way.
 async fn remove(group: &Group, descriptor: &Descriptor, replicas: &[ReplicaId]) -> Result<(), CallError> {
     let mut descriptor = descriptor.clone();
@@ -188,10 +167,10 @@ async fn give_up_damaged(this: &ThisNode) {
                 match own.role {
                     Role::Voter if stopped.contains(&(partition, replica)) => Ok(()),
                     Role::Voter => {
-                        if has_diverged_replica(this, descriptor).await {
+                        let finding = client.check_first_span(&descriptor.range.start).await?.finding;
+                        if finding.as_ref().is_some_and(|finding| !finding.diverged.is_empty()) {
                             return Err(Error::new(ErrorKind::Unavailable, "a replica has diverged; run `kontiki doctor`"));
                         }
-                        let finding = client.check_first_span(&descriptor.range.start).await?.finding;
                         stopped.extend(finding.iter().flat_map(|finding| &finding.replaced).map(|one| (partition, one.id)));
                         Ok(())
                     }

@@ -18,11 +18,12 @@ pub(super) fn note(this: &ThisNode) {
 
     let stopped = named(replicas.iter().filter(|group| group.has_diverged() && is_member(group))).map(|partitions| {
         let summary = format!(
-            "the replica of {partitions} on {node} is stopped, because it has committed writes that the majority lacks: nodes \
-             were started on snapshots or copies of their directories"
+            "the replica of {partitions} on {node} is stopped, because it may hold writes that the majority lacks: nodes were \
+             started on snapshots or copies of their directories, or its data is corrupt"
         );
-        let remedy = "copy this node's data directory if you need those writes; then run `kontiki check`, which replaces the \
-                      replica by a copy of the majority's; if it stays stopped, start this node with an empty directory";
+        let remedy = "copy this node's data directory if you need those writes; then run `kontiki check --discard-diverged`, \
+                      which replaces the replica by a copy of the majority's; if it stays stopped, start this node with an \
+                      empty directory";
         Problem::new(code::REPLICA_DIVERGED, Severity::Critical, summary, remedy).on(node)
     });
 

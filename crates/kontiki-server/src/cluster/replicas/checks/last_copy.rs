@@ -10,7 +10,6 @@ use kontiki_types::{Error, Level, PartitionId};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::has_diverged_replica;
 use crate::state::this_node::ThisNode;
 
 /// The timeout for one span of the check.
@@ -61,13 +60,6 @@ impl LastCopy {
 }
 
 async fn passes(this: ThisNode, partition: PartitionId) -> Result<bool, Error> {
-    let descriptor = this.map.current().get(partition).cloned();
-    if let Some(descriptor) = descriptor
-        && has_diverged_replica(&this, &descriptor).await
-    {
-        return Ok(false);
-    }
-
     let mut check = this.network.client(SPAN_WITHIN)?.check_partition(partition).await?;
     while let Some(span) = check.next().await? {
         if span.finding.is_some() {

@@ -32,7 +32,7 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
     let missing = || CallError::unavailable(format!("replica {} of {partition} is not open on {node}", request.replica));
     let (groups, group) = held.ok_or_else(missing)?;
     if request.stops {
-        groups.stop_diverged(&group, "its data differs after a restart of most replicas");
+        groups.stop_diverged(&group, "a check has found that its data differs");
     }
 
     if request.releases {

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use futures::future::{join_all, try_join_all};
 use kontiki_raft::Group;
 use kontiki_storage::machine::{describe_span, share_before};
@@ -53,8 +54,10 @@ enum Cause {
     Schedule,
     /// Most replicas have restarted, perhaps on snapshots. One that differs may hold another history, and so counts as diverged.
     Restart,
-    /// A caller has asked for it. Only such a check replaces a diverged replica, whose data may still be needed.
+    /// A caller has asked for it, perhaps after such a restart, so a replica that differs counts as diverged here too.
     Request,
+    /// A caller has given up the data of diverged replicas. No other check replaces them.
+    Discard,
 }
 
 /// What a replica does besides reading a page. See the fields of [`PageRequest`].
@@ -87,14 +90,14 @@ impl Pace {
     /// Returns the fastest pace, for a caller that waits at most `timeout`. The request for a page times out before the caller
     /// does, so that the error can name the replica that did not answer. It still times out late enough for the caller's next
     /// attempt to get a longer timeout.
-    pub(crate) fn on_request(timeout: Duration) -> Self {
+    pub(crate) fn on_request(timeout: Duration, discard_diverged: bool) -> Self {
         Self {
             page_units: 4,
             page_bytes_max: u32::MAX,
             pause: Duration::ZERO,
             time: (timeout / 4).min(Duration::from_millis(500)),
             page_within: (timeout / 10 * 7).min(PAGE_WITHIN),
-            cause: Cause::Request,
+            cause: if discard_diverged { Cause::Discard } else { Cause::Request },
         }
     }
 }
@@ -130,6 +133,11 @@ pub(crate) async fn check(this: &ThisNode, group: &Group, from: Bytes, pace: Pac
     }
 
     let (span, is_complete) = comparison.run(&mut state, from, until).await?;
+    if span.finding.as_ref().is_some_and(|finding| !finding.diverged.is_empty()) {
+        // Nothing is stored, because the replicas themselves remember and report that they have diverged.
+        return Ok(span);
+    }
+
     let engine = this.replicas.engine().ok_or_else(stopped)?;
     let of = descriptor.clone();
     let next = span.next.clone();
@@ -168,6 +176,10 @@ impl Comparison<'_> {
         loop {
             let from = std::mem::take(&mut span.next);
             let (to, replies) = self.read_page(&from).await?;
+            if let Some(span) = self.kept(&replies) {
+                return Ok((span, false));
+            }
+
             let (agreed, problem) = match compare(&replies, voters) {
                 Verdict::Equal(digest) => (Some(digest), None),
                 Verdict::Outvoted { agreed, replaced, detail } => (Some(agreed), Some((detail, replaced))),
@@ -181,7 +193,10 @@ impl Comparison<'_> {
             }
             if let Some((detail, replaced)) = problem {
                 self.save_page(&replies, (&from, &to)).await;
-                self.stop_or_release(&replaced, &replies, (&from, &to)).await?;
+                let outvoted = self.stop_or_release(&replaced, &replies, (&from, &to)).await?;
+                if let Some(span) = self.kept(&outvoted) {
+                    return Ok((span, false));
+                }
 
                 let mut finding = Finding::default();
                 finding.at_ms = self.this.wall_ms();
@@ -206,6 +221,14 @@ impl Comparison<'_> {
                 sleep(self.pace.pause).await;
             }
         }
+    }
+
+    /// Returns the result that ends the check, if it has to keep replicas that say that they have diverged.
+    fn kept(&self, replies: &[(Replica, PageReply)]) -> Option<CheckedSpan> {
+        let diverged = replies.iter().filter(|(_, reply)| reply.as_ref().is_err_and(|why| why == DIVERGED));
+        let diverged: Vec<_> = diverged.map(|(replica, _)| *replica).collect();
+        let keeps = !diverged.is_empty() && self.pace.cause != Cause::Discard;
+        keeps.then(|| CheckedSpan::of_diverged(self.descriptor.id, self.replicas.len(), diverged, self.this.wall_ms()))
     }
 
     /// Returns the end of the page that begins at `from`, and every replica's reply for exactly that page.
@@ -244,30 +267,30 @@ impl Comparison<'_> {
 
         let reply = self.this.network.client(self.pace.page_within)?.check_page(replica.node, request).await;
         let why = match reply {
-            Ok(Err(why)) if why == DIVERGED && self.pace.cause != Cause::Request => why,
+            Ok(Err(why)) if why == DIVERGED && matches!(self.pace.cause, Cause::Schedule | Cause::Restart) => why,
             Ok(reply) => return Ok(reply),
             Err(error) => error.to_string(),
         };
         Err(CallError::unavailable(format!("the replica of {partition} on {} cannot be compared: {why}", replica.node)))
     }
 
-    /// Stops the outvoted replicas that may hold another history, and then fails, so that they are not replaced. Releases those
-    /// that had diverged before, which only a requested check outvotes.
+    /// Stops the outvoted replicas that may hold another history, and releases those to be discarded. Returns their replies.
     async fn stop_or_release(
         &self,
         outvoted: &[Replica],
         replies: &[(Replica, PageReply)],
         page: (&Bytes, &Bytes),
-    ) -> Result<(), CallError> {
+    ) -> Result<Vec<(Replica, PageReply)>, CallError> {
         let calls = replies.iter().filter(|(replica, _)| outvoted.contains(replica)).filter_map(|(replica, reply)| {
             let action = match reply {
-                Ok(_) if self.pace.cause == Cause::Restart => Action::Stop,
+                Ok(_) if matches!(self.pace.cause, Cause::Restart | Cause::Request) => Action::Stop,
                 Err(why) if why == DIVERGED => Action::Release,
                 _ => return None,
             };
-            Some(self.ask(*replica, page, self.page_bytes, Some(action)))
+            let replica = *replica;
+            Some(self.ask(replica, page, self.page_bytes, Some(action)).map_ok(move |reply| (replica, reply)))
         });
-        join_all(calls).await.into_iter().try_for_each(|reply| reply.map(drop))
+        join_all(calls).await.into_iter().collect()
     }
 
     fn report(&self, finding: &Finding) {
