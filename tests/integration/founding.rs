@@ -7,7 +7,7 @@ use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, ClusterId, ErrorKind, Level, NodeId, WatchOptions};
 use tokio::time::sleep;
 
-/// Longer than a new member waits for other members that do not respond.
+/// Longer than any timeout of a new member.
 const PATIENCE: Duration = Duration::from_secs(25);
 
 /// Wipes every disk, so that the next start creates a new cluster.
@@ -16,19 +16,6 @@ async fn wipe_all(cluster: &Cluster) -> Outcome {
         cluster.wipe(node).await?;
     }
     Ok(())
-}
-
-/// Retries a write until the cluster exists. One attempt may fail, because a client may time out on two unresponsive machines in
-/// a row.
-async fn until_written(cluster: &Cluster) {
-    loop {
-        if let Ok(client) = cluster.client().await
-            && client.put("k", "v").await.is_ok()
-        {
-            return;
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
 }
 
 async fn until_registered(client: &Client) -> Outcome {
@@ -44,18 +31,15 @@ fn may_vote(cluster: &Cluster, node: NodeId) -> Outcome<bool> {
 }
 
 #[test]
-fn first_members_may_come_late_in_any_order_and_one_may_stay_away() {
+fn first_members_may_come_late_in_any_order_and_all_are_awaited() {
     for (seed, order) in [[1, 2, 3], [3, 2, 1], [2, 3, 1]].into_iter().enumerate() {
         Cluster::builder().seed(seed as u64).run(move |cluster| async move {
             wipe_all(&cluster).await?;
             cluster.restart(order[0]).await?;
             sleep(Duration::from_secs(3)).await;
             cluster.restart(order[1]).await?;
-            // Only the member with the lowest id can write the first entry.
-            if order[2] != 1 {
-                until_written(&cluster).await;
-            }
-            sleep(Duration::from_secs(3)).await;
+            sleep(PATIENCE).await;
+            assert!(!may_vote(&cluster, NodeId(order[0]))? && !may_vote(&cluster, NodeId(order[1]))?);
             cluster.restart(order[2]).await?;
             cluster.ready().await?;
             cluster.client().await?.put("k", "w").await?;
@@ -121,7 +105,7 @@ fn two_first_members_with_empty_disks_do_not_begin_from_scratch_beside_the_third
             cluster.restart(node).await?;
         }
         // As after a power failure, the nodes do not all start at once.
-        sleep(Duration::from_secs(5)).await;
+        sleep(PATIENCE).await;
         cluster.restart(3).await?;
         sleep(PATIENCE).await;
         for node in [1, 2] {
@@ -145,8 +129,8 @@ fn cluster_id(cluster: &Cluster) -> Outcome<ClusterId> {
 
 #[test]
 fn a_cluster_that_is_wiped_and_created_again_refuses_what_its_predecessor_gave_out() {
-    // Of five members, two have no vote in the system partition. The last member may start after the cluster is created.
-    for (nodes, is_last_late) in [(1, false), (3, false), (3, true), (5, false), (5, true)] {
+    // Of five members, two have no vote in the system partition.
+    for nodes in [1, 3, 5] {
         Cluster::builder().seed(nodes).nodes(nodes).run(move |cluster| async move {
             let mut ids = vec![cluster_id(&cluster)?];
             for _ in 0..2 {
@@ -156,9 +140,6 @@ fn a_cluster_that_is_wiped_and_created_again_refuses_what_its_predecessor_gave_o
                 let mark = watch.next().await.ok_or("an update")??.mark;
                 wipe_all(&cluster).await?;
                 for node in 1..=nodes {
-                    if is_last_late && node == nodes {
-                        until_written(&cluster).await;
-                    }
                     cluster.restart(node).await?;
                 }
                 cluster.ready().await?;
@@ -222,15 +203,13 @@ fn a_member_that_returns_with_the_disk_of_the_former_cluster_stays_out_of_the_ne
 
         let former = cluster_id(&cluster)?;
         cluster.crash(3).await?;
-        for node in [1, 2] {
-            cluster.wipe(node).await?;
-        }
+        let disks = cluster.host(3)?.disks();
+        wipe_all(&cluster).await?;
+        cluster.restart_all().await;
+        cluster.ready().await?;
 
-        for node in [1, 2] {
-            cluster.restart(node).await?;
-        }
-
-        until_written(&cluster).await;
+        cluster.crash(3).await?;
+        cluster.host(3)?.replace_disks(Some(&disks));
         cluster.restart(3).await?;
         sleep(PATIENCE).await;
 

@@ -28,7 +28,7 @@ use tokio::time::sleep;
 const SECOND: Duration = Duration::from_secs(1);
 /// The value of every key.
 const VALUE: &str = "acknowledged";
-/// Longer than new members wait for a silent one.
+/// Longer than any timeout of a new member.
 const LATE: u32 = 24;
 /// The seconds within which a mistake must be listed.
 const NOTICED_WITHIN: u32 = 8;
@@ -400,36 +400,35 @@ fn new_seeds_hide_no_mistake() {
 }
 
 #[test]
-fn two_empty_members_of_five_create_no_cluster() {
-    Cluster::builder().seed(1).nodes(5).run(|cluster| async move {
-        let mut operator = Operator::after_two_runs(cluster, 5).await?;
-        operator.mount(&[Volume::Missing, Volume::Missing, Volume::Own, Volume::Own, Volume::Own])?;
+fn a_majority_of_empty_members_creates_no_cluster() {
+    Cluster::builder().seed(2).run(|cluster| async move {
+        let mut operator = Operator::after_two_runs(cluster, 3).await?;
+        operator.mount(&[Volume::Missing, Volume::Missing, Volume::Own])?;
         operator.start([1, 2], LATE).await?;
         assert_eq!(operator.cluster.status(1)?.ok_or("it runs")?.partitions.len(), 0);
-        operator.start([3, 4, 5], NOTICED_WITHIN).await?;
+
+        operator.start([3], NOTICED_WITHIN).await?;
+        operator.check_that_nothing_is_hidden().await?;
         operator.repair().await
     });
 }
 
 #[test]
-fn a_cluster_that_was_created_by_accident_yields_unless_it_was_written() {
-    for is_written in [false, true] {
-        Cluster::builder().seed(2).run(move |cluster| async move {
-            let mut operator = Operator::after_two_runs(cluster, 3).await?;
-            operator.mount(&[Volume::Missing, Volume::Missing, Volume::Own])?;
-            operator.start([1, 2], LATE).await?;
-            if is_written {
-                operator.write().await?;
-            }
-            operator.start([3], NOTICED_WITHIN).await?;
-            operator.check_that_nothing_is_hidden().await?;
-            for node in 1..=3 {
-                assert_eq!(operator.lists(node, "two-clusters").await, is_written, "n{node}");
-            }
-            assert_eq!(operator.cluster.status(1)?.is_some(), is_written, "an empty node waits to join");
-            operator.repair().await
-        });
-    }
+fn a_cluster_that_was_created_without_any_volume_is_listed_once_one_is_mounted() {
+    Cluster::builder().seed(2).run(|cluster| async move {
+        let mut operator = Operator::after_two_runs(cluster, 3).await?;
+        operator.mount(&[Volume::Missing; 3])?;
+        operator.start(1..=3, NOTICED_WITHIN).await?;
+        operator.write().await?;
+
+        operator.cluster.crash(3).await?;
+        operator.cluster.host(3)?.replace_disks(operator.unmounted.remove(&NodeId(3)).as_ref());
+        operator.start([3], NOTICED_WITHIN).await?;
+        for node in 1..=3 {
+            assert!(operator.lists(node, "two-clusters").await, "n{node}");
+        }
+        operator.repair().await
+    });
 }
 
 #[test]

@@ -3,8 +3,7 @@
 
 use std::fs;
 
-use kontiki_client::{Client, ClientOptions};
-use kontiki_launcher::{ensure, eventually};
+use kontiki_client::Client;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::program;
 use kontiki_types::{NodeState, PartitionMap, Role};
@@ -97,47 +96,24 @@ async fn no_cluster_is_created_beside_a_restored_node_that_was_started_without_i
     alone.set("--listen", &addr);
     alone.start();
     alone.ready().await.expect("it serves");
-    // Each of the others dies while it waits for a reserved id.
-    for id in [1, 3] {
-        cluster.node(id).start();
-        let seen = cluster.node(id).data().join("SAW_CLUSTER");
-        eventually("it has seen the restored node", || async { ensure(seen.exists(), "it has not") }).await;
-        cluster.node(id).kill().await;
-    }
-
-    // A supervisor restarts nodes 1 and 3 while the restored node is down. They remember that the restored node already has a
-    // cluster, so they wait for it.
-    alone.stop().await;
     cluster.node(1).start();
-    cluster.node(3).start();
-    cluster.node(1).says_often("this node waits for all members", 1).await;
+    cluster.node(1).ready().await.expect("it joins");
+    alone.stop().await;
     cluster.node(2).start();
+    cluster.node(3).start();
     assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_on_the_first_member_may_start_last_and_late() {
-    let mut cluster = lost(&[1]).await;
-    cluster.node(2).start();
-    cluster.node(3).start();
-    for id in [2, 3] {
-        cluster.node(id).says_often("the cluster waits for the member with the lowest id", 1).await;
-    }
-    cluster.node(1).start();
-    assert_eq!(serves_redundantly(&mut cluster).await, [1, 2, 3]);
-}
-
-/// Starts the members 1 and 3, and returns a client once they have created a cluster without member 2.
-async fn created_without_the_second(cluster: &mut Cluster) -> Client {
+async fn the_restored_member_may_start_last_and_late() {
+    let mut cluster = lost(&[2]).await;
     cluster.node(1).start();
     cluster.node(3).start();
     for id in [1, 3] {
-        cluster.node(id).says_often("the cluster has its final id", 1).await;
+        cluster.node(id).says_often("a cluster is created only once all its members answer", 1).await;
     }
-    let options = ClientOptions { timeout: DEADLINE, ..ClientOptions::default() };
-    let client = Client::connect_with([cluster.node(1).addr()], options).await.expect("it answers");
-    assert_eq!(client.get("key").await.expect("get"), None);
-    client
+    cluster.node(2).start();
+    assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
 }
 
 async fn empty_and_start(cluster: &mut Cluster, ids: [u64; 2]) {
@@ -146,17 +122,6 @@ async fn empty_and_start(cluster: &mut Cluster, ids: [u64; 2]) {
         cluster.node(id).start();
     }
     assert_eq!(serves_redundantly(cluster).await, [2, 1, 3]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_empty_cluster_yields_when_the_restored_member_starts_late() {
-    let mut cluster = lost(&[2]).await;
-    created_without_the_second(&mut cluster).await;
-    cluster.node(2).start();
-    for id in [1, 3] {
-        cluster.node(id).says_often("this node has joined the cluster", 1).await;
-    }
-    assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -181,27 +146,20 @@ async fn copies_of_a_restored_directory_do_not_serve_beside_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_member_does_not_serve_beside_a_new_cluster_that_has_taken_writes() {
-    const ADVICE: &str = "to keep the restored data, stop the other members";
+async fn a_restored_member_does_not_serve_beside_a_new_cluster() {
     let mut cluster = lost(&[2]).await;
-    cluster.node(2).start();
-    cluster.node(2).ready().await.expect("it serves alone");
-    // Pause the restored node, so that it exists but the others cannot reach it.
-    let restored = Pid::from_raw(cluster.node(2).pid().expect("it runs") as i32);
-    kill(restored, Signal::SIGSTOP).expect("it is our child");
-    created_without_the_second(&mut cluster).await.put("new", "written").await.expect("put");
-    let follower = Client::connect([cluster.node(3).addr()]).await.expect("it answers").with_timeout(DEADLINE);
-    follower.put("new", "again").await.expect("put");
-    kill(restored, Signal::SIGCONT).expect("it is our child");
+    let data = cluster.node(2).data().to_owned();
+    let aside = data.with_extension("restored");
+    fs::rename(&data, &aside).expect("moved");
+    cluster.start_all();
+    cluster.all_ready().await;
 
-    assert_eq!(cluster.node(2).ended().await.code(), Some(STORAGE));
-    cluster.node(2).says_often(ADVICE, 1).await;
+    cluster.node(2).kill().await;
+    fs::remove_dir_all(&data).and_then(|()| fs::rename(&aside, &data)).expect("moved back");
     let (code, said) = cluster.node(2).refuses().await;
-    assert!(code == Some(STORAGE) && said.contains(ADVICE), "{code:?}: {said}");
-    assert_eq!(follower.get("new").await.expect("the new cluster serves").expect("it is kept").value, "again");
+    assert!(code == Some(STORAGE) && said.contains("to keep the restored data, stop the other members"), "{code:?}: {said}");
 
     cluster.kill_together(&[1, 3]).await;
     cluster.node(2).start();
-    cluster.node(2).ready().await.expect("it serves");
     empty_and_start(&mut cluster, [1, 3]).await;
 }

@@ -18,13 +18,17 @@ async fn one_node_of_three_becomes_a_cluster_with_the_same_numbered_list() {
     shell.line("kontiki check").await;
     end_all(&mut shell).await;
 
-    // Two machines lose their volumes, and create a second cluster while the third is off.
-    shell.line("rm -r var/lib/kontiki var/lib/kontiki-3").await;
-    for id in [1, 3] {
+    // All machines start without their volumes, and create a second cluster. Only one of the volumes is found again.
+    shell.line("mv var/lib/kontiki-2 found && rm -r var/lib").await;
+    for id in 1..=3 {
         paste_on(&mut shell, id, blocks::LOST_DISKS_START).await;
     }
-    shell.until("kontiki put drill/other 'in the second cluster'", &[]).await;
-    paste_on(&mut shell, 2, blocks::LOST_DISKS_START).await;
+    shell.until("kontiki node can-stop 2", &[]).await;
+    end_all(&mut shell).await;
+    shell.line("rm -r var/lib/kontiki-2 && mv found var/lib/kontiki-2").await;
+    for id in 1..=3 {
+        paste_on(&mut shell, id, blocks::LOST_DISKS_START).await;
+    }
     shell.line("export KONTIKI_ENDPOINTS=10.0.0.2:7601").await;
     shell.until("kontiki doctor | grep -A1 ' two-clusters:'", &[&["what to do", "lists no-majority"]]).await;
 

@@ -19,9 +19,6 @@ pub(crate) const MEMBERS_FILE: &str = "MEMBERS";
 pub(crate) const PEERS_FILE: &str = "PEERS";
 /// An empty file that marks a directory built by `restore` or `recover`.
 pub(crate) const RESTORED_FILE: &str = "RESTORED";
-/// Marks a founding member that has seen another member running a restored cluster. With this file, the node does not create a
-/// new cluster while any member is unreachable.
-pub(crate) const SAW_CLUSTER_FILE: &str = "SAW_CLUSTER";
 /// Lists the earlier starts (ancestors) that led to the node's incarnation.
 pub(crate) const LINEAGE_FILE: &str = "LINEAGE";
 /// Records that the directory has had a log.

@@ -2,6 +2,7 @@
 
 pub(crate) mod belonging;
 pub(crate) mod bootstrap;
+mod expected;
 pub(crate) mod founding;
 pub(crate) mod own_address;
 pub(crate) mod restored;

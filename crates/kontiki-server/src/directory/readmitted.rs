@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use crate::base::env::DataDir;
 use crate::base::layout::{
     ACCESS_FILE, DEPARTURE_FILE, FORMER_PREFIX, IDENTITY_FILE, JOINING_FILE, LINEAGE_FILE, MEMBERS_FILE, OPENED_FILE, PEERS_FILE,
-    PORTS_FILE, READMITTED_FILE, RESTORED_FILE, SAW_CLUSTER_FILE, STARTS_FILE, new_name,
+    PORTS_FILE, READMITTED_FILE, RESTORED_FILE, STARTS_FILE, new_name,
 };
 use crate::base::small_file::{self, io_error};
 use crate::directory::identity::Identity;
 
 /// The small files that belong to one node, in the order in which they are moved.
-const FILES: [&str; 12] = [
+const FILES: [&str; 11] = [
     JOINING_FILE,
     STARTS_FILE,
     LINEAGE_FILE,
@@ -30,12 +30,11 @@ const FILES: [&str; 12] = [
     MEMBERS_FILE,
     PEERS_FILE,
     RESTORED_FILE,
-    SAW_CLUSTER_FILE,
     DEPARTURE_FILE,
     IDENTITY_FILE,
 ];
 
-/// A former member that has learned of its readmission or needs none, or a node that yields to an older cluster.
+/// A former member that has learned of its readmission or needs none, or a new node at whose address a cluster expects a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Readmitted {
     pub node: NodeId,

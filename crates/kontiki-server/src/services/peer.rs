@@ -9,7 +9,7 @@ use kontiki_proto::v1::peer_server::Peer;
 use kontiki_proto::{convert, v1};
 use kontiki_raft::{Envelope, Groups, Members, Refusal, Suspicion, TransportError};
 use kontiki_types::access::Need;
-use kontiki_types::{Bytes, NodeId, StoreId};
+use kontiki_types::{Bytes, ClusterId, NodeId, StoreId};
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -18,6 +18,7 @@ use super::implement::implement;
 use super::origin;
 use crate::cluster::replicas::replica;
 use crate::cluster::system::audit;
+use crate::state::foreign_pings::ForeignSender;
 use crate::state::origin::Origin;
 use crate::state::peers::Condition;
 use crate::state::this_node::ThisNode;
@@ -101,6 +102,12 @@ implement!(
             let own = self.this.own.identity();
             let origin = origin(request.extensions());
             let asked = request.into_inner();
+            if let Ok(cluster) = asked.cluster_id[..].try_into().map(ClusterId)
+                && cluster != own.cluster
+            {
+                let host = origin.link.as_ref().map(|link| link.host.clone()).unwrap_or_default();
+                self.this.peers.foreign.note(ForeignSender { cluster, host, addr: asked.from_address });
+            }
             if asked.cluster_id != own.cluster.0[..] || asked.to_node_id != own.node.0 {
                 let why = format!("the ping is meant for n{} or another cluster, this is {}", asked.to_node_id, own.node);
                 return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));

@@ -5,7 +5,7 @@
 //!   --join            send a join request to the listed nodes, until one responds
 //!   --members         ask the other members, and join their cluster or create one with them (`belonging`)
 //!                     if this node is not listed (`member_list`), send them a join request
-//!   neither           create a single-node cluster
+//!   neither           create a single-node cluster, unless another one pings this address (`founding`)
 //!   after readmission send a join request to the members that it knew, whatever the options say
 //! ```
 //!
@@ -116,14 +116,6 @@ impl Newcomer<'_> {
         let mut why = list.why_unlisted(prober, &own).await;
         tracing::info!("this node is new, and {why}");
 
-        if let [sole] = &addrs[..]
-            && !list.is_shared(sole)
-        {
-            tracing::warn!(
-                "members lists only {sole}, which would create a second cluster if it lost its disk; list three nodes"
-            );
-        }
-
         let mut requests = Requests::new(self.env, &addrs, join, RetryPolicy::UntilReadmitted);
         let mut probe_at = Instant::now() + PROBE_EVERY;
         let mut warn_at = Instant::now() + PROBE_EVERY;
@@ -138,15 +130,6 @@ impl Newcomer<'_> {
 
             if Instant::now() >= probe_at && !requests.is_held_back {
                 list.find_own(prober).await;
-                if list.own.is_none() && requests.since.elapsed() >= MEMBERS_TIMEOUT {
-                    list.own = list.missing_first(&self.env.dial).await;
-                    if let Some(first) = list.own {
-                        tracing::warn!(
-                            "this node is {first}, because it has no node_id and that member's address does not respond"
-                        );
-                    }
-                }
-
                 if list.own.is_some() {
                     list.apply(list.own, options);
                     self.list = Some(list);
@@ -167,7 +150,7 @@ impl Newcomer<'_> {
 
     /// Joins an existing cluster, if there is one. Returns the cluster's response and this node's former id, if any.
     async fn place(&self, options: &NodeOptions, join: Join) -> Result<Option<(Joined, Option<NodeId>)>, Error> {
-        let Self { env, dir, probes, .. } = *self;
+        let Self { env, probes, .. } = *self;
         let others = restored::others(&options.members, options.node_id);
         let former = Some(options.node_id).filter(|_| !options.members.is_empty());
         if let Some(Readmitted { cluster, cluster_name, members, .. }) = &self.readmitted {
@@ -208,13 +191,7 @@ impl Newcomer<'_> {
             answers = ask_all(&env.dial, &others, MOMENT).await;
         }
 
-        let decision = decide(Holding::Nothing(&own), &answers);
-        if matches!(decision, Decision::Join | Decision::JoinRestored(_)) {
-            let dir = dir.clone();
-            env.blocking(move || restored::note_seen(dir.as_ref())).await??;
-        }
-
-        Ok(match decision {
+        Ok(match decide(Holding::Nothing(&own), &answers) {
             Decision::Replace => {
                 tracing::warn!(
                     node = %options.node_id,
@@ -292,10 +269,8 @@ pub(super) async fn check_cluster(
     let expects_applicants =
         if options.members.is_empty() { finds_itself && !is_derived(identity.cluster) } else { began_alone(identity.cluster) };
     let own = Unopened {
-        addr: address::canonical(restored::addr_of(&options.members, options.node_id)),
         cluster: identity.cluster,
         store: identity.store,
-        is_restored: identity.is_restored(),
         has_peers: last_members.iter().chain(&identity.members).any(|(id, _)| *id != identity.node),
         expects_applicants,
     };
@@ -306,6 +281,10 @@ pub(super) async fn check_cluster(
     let cluster = identity.cluster;
     let node = identity.node;
     let refusal = match decide(Holding::Unopened(&own), &answers) {
+        Decision::StopAsMisdirected(Answer { addr, cluster: other, .. }) if identity.is_restored() => Some(format!(
+            "data directory {path} was restored, but {addr}, which the options name, is of the cluster {other}; to keep the \
+             restored data, stop the other members and empty their data directories; to join that cluster, give an empty directory"
+        )),
         Decision::StopAsMisdirected(Answer { addr, cluster: other, .. }) => Some(format!(
             "data directory {path} belongs to {node} of the cluster {cluster}, and {addr}, which the options name, is of the cluster \
              {other}; give an empty directory to join that one, or correct the address"

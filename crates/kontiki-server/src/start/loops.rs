@@ -18,8 +18,9 @@ use kontiki_types::NodeId;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::base::options::NodeOptions;
 use crate::cluster::access::rules;
-use crate::cluster::identity::{bootstrap, own_address, restored, rivals};
+use crate::cluster::identity::{bootstrap, founding, own_address, restored, rivals};
 use crate::cluster::members::level;
 use crate::cluster::members::readmission::Readmission;
 use crate::cluster::namespaces;
@@ -158,7 +159,11 @@ impl Loops<'_> {
             inherits_split_keys: settings.more.inherits_split_keys,
             replicas: options.replicas,
             gathers_leaders: options.balance && !spreads_leaders,
-            is_list_plain: settings.is_list_plain,
+            terms: founding::Terms {
+                is_list_plain: settings.is_list_plain,
+                cluster_name: options.cluster_name.clone(),
+                listens_for: listens_for(options),
+            },
         };
         let configured = || address_discovery::configured_addrs(options);
 
@@ -195,5 +200,16 @@ impl Loops<'_> {
                 driver::run(this.clone(), local, clients.services.clone(), options.balance, options.dead_after, policy),
             ),
         ]
+    }
+}
+
+/// Returns how long a new node listens for the pings of an existing cluster. Only a node that can ask no other member waits
+/// for them, and only on a fixed port, because no cluster knows any other.
+fn listens_for(options: &NodeOptions) -> Duration {
+    let has_fixed_port = options.network && !options.listen.ends_with(":0");
+    if has_fixed_port && options.members.len() <= 1 {
+        ping::arrives_within(Duration::from_millis(options.raft.election_max_ms))
+    } else {
+        Duration::ZERO
     }
 }

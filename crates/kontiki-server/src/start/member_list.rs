@@ -5,22 +5,18 @@
 //!   its address is listed, or a listed address leads to its port ──> `node_id` and `members`
 //!   that address leads to other machines too ──> `join`
 //!   it is not listed, or its directory does not come from this list ──> `join`
-//!   it is not listed, and no other node is member 1 of a list with ids ──> member 1, the default id
 //! ```
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use futures::future::join_all;
-use kontiki_client::{ClientOptions, Dial, Endpoint as _};
 use kontiki_types::{Error, ErrorKind, NodeId, address};
 
 use crate::base::env::Listener;
 use crate::base::options::NodeOptions;
-use crate::base::remote::remote;
 use crate::directory::identity::Identity;
-use crate::start::own_port::{PROBE_TIMEOUT, Prober, Sharing, answer_probes, is_name};
+use crate::start::own_port::{Prober, Sharing, answer_probes, is_name};
 
 /// The id of a node whose options give none.
 const FIRST: NodeId = NodeId(1);
@@ -173,23 +169,6 @@ impl MemberList {
     /// been given that id, and with an empty directory it joins without a readmission.
     pub(super) fn is_first_by_default(&self) -> bool {
         !self.is_plain && self.own == Some(FIRST)
-    }
-
-    /// Returns member 1 of a list with ids if the cluster is waiting for that member: its address does not respond, no member
-    /// knows of a cluster, and member 1 would form a majority with those that respond. This node may be that member, because
-    /// member 1 needs no id, and may be unable to reach its own listed address, for example behind NAT.
-    pub(super) async fn missing_first(&self, dial: &Arc<dyn Dial>) -> Option<NodeId> {
-        if self.is_plain || self.shared.is_some() || self.members[0].0 != FIRST {
-            return None;
-        }
-        let asked = self.members.iter().map(|(_, addr)| async move {
-            let map = remote(dial, addr, None, &ClientOptions::default()).ok()?.map(PROBE_TIMEOUT).await.ok()?;
-            Some(!map.partitions.is_empty())
-        });
-        let has_cluster = join_all(asked).await;
-        let waiting = has_cluster.iter().flatten().count();
-        let is_missing = has_cluster[0].is_none() && !has_cluster.contains(&Some(true)) && (waiting + 1) * 2 > self.members.len();
-        is_missing.then_some(FIRST)
     }
 
     /// Looks for the entry whose address leads to this node's port, and to no other node.

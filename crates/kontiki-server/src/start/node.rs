@@ -51,8 +51,8 @@ impl std::fmt::Debug for Node {
 /// Starting and stopping.
 impl Node {
     /// Starts a node with the real clock, network and disk. It serves as soon as its partitions have leaders, which for a
-    /// single node is within about a second. [`Node::ready`] waits for that, and calls through its client wait
-    /// automatically.
+    /// single node is within about a second, or two at its first start on a fixed port. [`Node::ready`] waits for that, and calls
+    /// through its client wait automatically.
     ///
     /// Must be called inside a tokio runtime with time and I/O enabled. Errors: `Config` (invalid options, an address in
     /// use), `Storage` (a directory that is foreign, damaged, locked, unreadable, or on a full disk).
@@ -273,10 +273,9 @@ impl Node {
     /// This also returns, with the kind `Unavailable`, if the next start will join the cluster as a new node. In that case, stop
     /// the node and start it again with the same options. That happens when a former member has been
     /// [readmitted](Client::readmit), when the cluster completes a [leave](Node::leave) that a restart had interrupted, and when a
-    /// node without data discovers a cluster that it should join, such as a restored one.
+    /// node without data discovers a cluster that it should join, such as one that expects a member at its address.
     ///
-    /// It also returns if a copy of the directory runs elsewhere, or if the other members have gone on without this restored node.
-    /// The message then explains how to proceed.
+    /// It also returns if a copy of the directory runs elsewhere. The message then explains how to proceed.
     pub async fn lost(&self) -> Error {
         let standing = &self.parts.this.standing;
         let why = standing.lost().await;

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::base::env::{Listen, Listener};
 
 /// How long a node waits for a lookup, and for the answer to a probe.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the port waits for a request before it treats a connection as a probe. Other callers send a request at once.
 const SILENCE_MAX: Duration = Duration::from_millis(200);
 /// This many probes in a row must lead to this node, because a load balancer may choose it by chance.

@@ -10,6 +10,7 @@ pub(crate) mod connectivity;
 mod disk;
 pub(crate) mod feeds;
 pub(crate) mod fitness;
+pub(crate) mod foreign_pings;
 pub(crate) mod leaders;
 pub(crate) mod map;
 pub(crate) mod meters;

@@ -16,6 +16,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::time::Instant;
 
 use crate::state::connectivity::Connectivity;
+use crate::state::foreign_pings::ForeignPings;
 use crate::state::origin::Traffic;
 
 /// The timeout of a ping.
@@ -78,6 +79,7 @@ pub(crate) struct KnownPeers {
     /// The number of this node's rounds of pings since it was last pinged.
     unpinged_rounds: AtomicU32,
     pub(super) traffic: Arc<Traffic>,
+    pub(crate) foreign: ForeignPings,
 }
 
 #[derive(Default)]

@@ -49,6 +49,7 @@ async fn a_member_that_has_moved_completes_a_majority_beside_a_stranger_at_its_f
     let stranger =
         NodeOptions { data_dir: root.path().join("stranger"), listen: options[2].listen.clone(), ..NodeOptions::default() };
     let stranger = start_when_free(&stranger).await;
+    stranger.ready(PATIENCE).await.expect("it has a cluster of its own");
     let moved = NodeOptions { join: vec![stranger.addr().to_owned()], ..at(&options[2], &free_addrs(1)[0]) };
     let nodes = join_all([&options[0], &moved].map(start_when_free)).await;
     all_serve(&nodes).await;

@@ -14,6 +14,7 @@ mod copies;
 mod damage;
 mod deleted_keys;
 mod disks;
+mod emptied;
 mod explanations;
 mod follower_reads;
 mod forgets;

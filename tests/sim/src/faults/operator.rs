@@ -116,7 +116,7 @@ impl Operator {
         if may_not_go_on || is_damaged {
             cluster.story().tell(format!("the operator empties the disks of {name}: {why}"));
             host.replace_disks(None);
-            // With their old list of members, a majority of emptied founders could found a second cluster.
+            // The old list of members may no longer name a member.
             let others = cluster.plan().node_names().into_iter().filter(|other| other != name);
             host.join_through(others.map(|other| format!("{other}:{PORT}")).collect());
             simulation::probe("emptied-node-joins", true);

@@ -7,18 +7,14 @@
 //!       its cluster has registered another directory under its id ───────────────> it joins in that member's place
 //!       the list has no ids, and a member is in a cluster of this name ──────────> it joins
 //!       a member has a restored cluster ─────────────────────────────────────────> it joins that one
-//!       enough members know of no cluster ───────────────────────────────────────> they create one
+//!       all members know of no cluster ──────────────────────────────────────────> they create one
 //!   it holds data
 //!       the same directory runs elsewhere, with a newer write, or else longer ───> this process stops
 //!       another cluster does not count it as a member (a stranger) ──────────────> reported
-//!       another cluster has the same members (a rival)
-//!           this cluster was created without that member, and never written ─────> it sets its data aside, and joins
-//!           this node is restored and alone, and that cluster is new and written > it stops
-//!           otherwise ───────────────────────────────────────────────────────────> reported; the operator chooses
+//!       another cluster has the same members (a rival) ──────────────────────────> reported; the operator chooses
 //! ```
 //!
-//! **Invariant:** a cluster yields only for a member that has never been part of it. A leftover of a replaced cluster therefore
-//! cannot stop a cluster that was created with all its members, or one that has been written to.
+//! **Invariant:** no cluster is created while a member is silent, because that member may hold the data of an existing one.
 
 mod answer;
 #[cfg(test)]
@@ -27,7 +23,7 @@ mod tests;
 use kontiki_types::address::canonical;
 use kontiki_types::{ClusterId, NodeId, StoreId};
 
-pub(crate) use self::answer::{Answer, Content, Stage, ask, ask_all};
+pub(crate) use self::answer::{Answer, Stage, ask, ask_all};
 use crate::directory::cluster_ids::{began_alone, may_be_same};
 use crate::state::SNAPSHOT_RECIPES;
 
@@ -51,20 +47,14 @@ pub(crate) struct Applicant {
     pub members: Vec<(NodeId, String)>,
     /// The members that would hold the system partition. Empty as long as this node is not ready to create a cluster.
     pub voters: Vec<NodeId>,
-    /// Whether the list has no ids. It may then have grown, so that the silent members make up the whole existing cluster.
+    /// Whether the list has no ids. It may then have grown, so that the existing cluster was created from another.
     pub is_list_plain: bool,
-    /// Whether another member has had a cluster to join, even in an earlier run.
-    pub has_seen_cluster: bool,
-    /// Whether the silent members have had their time to start.
-    pub is_late: bool,
 }
 
-/// What a starting node knows before it opens its data. All addresses are canonical.
+/// What a starting node knows before it opens its data.
 pub(crate) struct Unopened {
-    pub addr: String,
     pub cluster: ClusterId,
     pub store: StoreId,
-    pub is_restored: bool,
     /// Whether the directory remembers other members. It then finds its cluster whatever runs at the addresses in the options.
     pub has_peers: bool,
     /// Whether empty members may report another cluster id, which they give up once this node serves.
@@ -76,8 +66,8 @@ pub(crate) struct Unopened {
 pub(crate) enum Decision<'a> {
     /// Wait for more answers, or for the map of the cluster that has kept a place for this node.
     Wait,
-    /// Create a cluster with these members.
-    Create(Vec<&'a Answer>),
+    /// Create a cluster with all members.
+    Create,
     /// Join as a new node, and have the member that this one was removed.
     Replace,
     /// Join a cluster that was created from another list.
@@ -89,26 +79,17 @@ pub(crate) enum Decision<'a> {
     },
     /// Stop, because this is a second process on one store.
     StopAsCopy(&'a Answer),
-    /// Stop, because the others have gone on without this restored node.
-    StopAsRestored(&'a Answer),
     /// Do not start, because the options name a node of another cluster, and this node would serve alone.
     StopAsMisdirected(&'a Answer),
-    /// Set the data aside, and join the other node's cluster.
-    Yield(&'a Answer),
 }
 
 impl Decision<'_> {
-    /// Returns the message with which a second process or a restored node stops.
+    /// Returns the message with which a second process stops.
     pub(crate) fn why_stop(&self) -> Option<String> {
         match self {
             Self::StopAsCopy(Answer { addr, .. }) => Some(format!(
                 "the node at {addr} runs on a copy of this data directory, or on its original; keep one of the two; move the other \
                  away, because it may hold writes of its own, and start that machine with an empty directory; {SNAPSHOT_RECIPES}"
-            )),
-            Self::StopAsRestored(Answer { addr, .. }) => Some(format!(
-                "this node was restored, but the other members have created a new cluster without it, which has taken writes at \
-                 {addr}; to keep the restored data, stop the other members, empty their data directories, and start this node \
-                 before them; to keep the new cluster, empty the data directory of this node"
             )),
             _ => None,
         }
@@ -150,14 +131,7 @@ fn as_applicant<'a>(own: &Applicant, others: &'a [Answer]) -> Decision<'a> {
     }
 
     let is_willing = |peer: &&Answer| peer.stage < begun && addr_of(peer.id).as_ref() == Some(&peer.addr);
-    let willing: Vec<_> = peers.into_iter().filter(is_willing).collect();
-    let members = willing.len() + 1;
-    let voters = willing.iter().filter(|peer| own.voters.contains(&peer.id)).count() + 1;
-    let has_voters = voters == own.voters.len() || (own.is_late && voters * 2 > own.voters.len());
-
-    // The number of replicas may have been raised, so the voters of a new cluster can be a minority of an existing one.
-    let needed = if own.is_list_plain || own.has_seen_cluster { own.members.len() } else { own.members.len() / 2 + 1 };
-    if has_voters && members >= needed { Decision::Create(willing) } else { Decision::Wait }
+    if peers.into_iter().filter(is_willing).count() + 1 == own.members.len() { Decision::Create } else { Decision::Wait }
 }
 
 fn before_opening<'a>(own: &Unopened, others: &'a [Answer]) -> Decision<'a> {
@@ -165,22 +139,11 @@ fn before_opening<'a>(own: &Unopened, others: &'a [Answer]) -> Decision<'a> {
     if let Some(original) = others().find(|other| other.serves_from(Some(own.store))) {
         return Decision::StopAsCopy(original);
     }
-    let is_restored_alone = own.is_restored && others().all(|other| other.cluster != own.cluster);
-    let is_rival = |other: &&Answer| {
-        let is_being_created = other.stage < Stage::HasMap && other.content != Content::Written;
-        is_restored_alone
-            && !began_alone(other.cluster)
-            && (other.lacks(&own.addr) || other.former.contains(&own.addr) || is_being_created)
-    };
-    let (rivals, strangers): (Vec<_>, Vec<_>) =
-        others().filter(|other| !may_be_same(other.cluster, own.cluster)).partition(is_rival);
-    if let Some(written) = rivals.iter().find(|rival| rival.content == Content::Written) {
-        return Decision::StopAsRestored(written);
-    }
+    let strangers: Vec<_> = others().filter(|other| !may_be_same(other.cluster, own.cluster)).collect();
     if let Some(stranger) = strangers.first().filter(|_| !own.has_peers) {
         return Decision::StopAsMisdirected(stranger);
     }
-    Decision::Serve { rivals, strangers }
+    Decision::Serve { rivals: Vec::new(), strangers }
 }
 
 fn as_member<'a>(own: &Answer, others: &'a [Answer]) -> Decision<'a> {
@@ -194,29 +157,7 @@ fn as_member<'a>(own: &Answer, others: &'a [Answer]) -> Decision<'a> {
         return Decision::StopAsCopy(original);
     }
 
-    let (peers, foreign): (Vec<_>, Vec<_>) = others().partition(|other| may_be_same(other.cluster, own.cluster));
-    let (rivals, strangers): (Vec<_>, Vec<_>) = foreign.into_iter().partition(|other| other.claims(own));
-    let registered = || own.members.iter().filter(|(addr, is_ours)| **is_ours && **addr != own.addr).map(|(addr, _)| addr);
-
-    // A silent member may hold a write.
-    let have_all_answered = registered().all(|addr| others().any(|other| other.addr == *addr));
-    let is_empty = have_all_answered && own.content == Content::Empty && peers.iter().all(|peer| peer.content == Content::Empty);
-    for rival in rivals.iter().filter(|rival| own.lacks(&rival.addr)) {
-        let is_written = rival.content == Content::Written;
-        if began_alone(own.cluster) {
-            if is_written && !began_alone(rival.cluster) && rival.lacks(&own.addr) && registered().next().is_none() {
-                return Decision::StopAsRestored(rival);
-            }
-            continue;
-        }
-
-        // Two empty clusters that each lack a member of the other must not both yield.
-        let may_yield_too =
-            !is_written && !began_alone(rival.cluster) && own.members.iter().any(|(addr, is_ours)| *is_ours && rival.lacks(addr));
-        if is_empty && !may_yield_too {
-            return Decision::Yield(rival);
-        }
-    }
-
+    let foreign = others().filter(|other| !may_be_same(other.cluster, own.cluster));
+    let (rivals, strangers) = foreign.partition(|other| other.claims(own));
     Decision::Serve { rivals, strangers }
 }

@@ -62,9 +62,7 @@ pub(crate) struct Plan {
     pub replicas: u32,
     /// Whether placement gathers leaders. They then start on one node where possible, which saves the transfers.
     pub gathers_leaders: bool,
-    /// Whether the members were given without ids. If so, the node also joins an existing cluster that was created from a
-    /// different member list.
-    pub is_list_plain: bool,
+    pub terms: founding::Terms,
 }
 
 impl Plan {
@@ -96,7 +94,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
     if let Some(system) = system {
         let voters: Vec<_> = system.replicas.iter().map(|replica| replica.node).collect();
         let known = tokio::select! {
-            known = founding::is_to_begin(&this, &dir, &plan.members, &voters, plan.is_list_plain) => known,
+            known = founding::is_to_begin(&this, &dir, &plan.members, &voters, &plan.terms) => known,
             () = this.stopping.cancelled() => return,
         };
         let Some(known) = known else { return };

@@ -2,10 +2,11 @@
 //! cluster already exists, an empty directory under a registered id has forgotten its votes and entries, and could help
 //! elect a leader that lacks acknowledged writes. Only the other members' answers distinguish the two cases (`belonging`).
 //!
-//! The check runs only for a directory that has no replica of the system partition yet.
+//! So all members must answer, and no other cluster may expect a member here (`expected`). The check runs only for a directory
+//! that has no replica of the system partition yet.
 //!
 //! The members also agree on the cluster's id here (`directory::cluster_ids`). Each starts with an id derived from the options.
-//! The first voter, which must be present for a cluster to be created, chooses the final id, which is normally unique. Every
+//! The first voter chooses the final id, which is normally unique. Every
 //! other member adopts a unique id as soon as any member reports one. It keeps the derived id if the first voter has opened its
 //! replica under that id.
 //!
@@ -29,15 +30,19 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::base::env::DataDir;
 use crate::base::remote::remote;
 use crate::cluster::identity::belonging::{self, Answer, Applicant, Decision, Holding, Stage, decide};
+use crate::cluster::identity::expected::{self, Expected};
 use crate::cluster::identity::restored;
 use crate::directory::cluster_ids::{is_derived, may_be_same, unique};
 use crate::directory::identity::Identity;
 use crate::state::Network;
+use crate::state::foreign_pings::ForeignSender;
 use crate::state::this_node::ThisNode;
 
-/// Members that do not respond for this long are assumed not to have started yet. A member that still has the cluster's data may
-/// start slightly late. It must get a chance to respond before members that have lost their data create a new cluster.
-const SILENT_FOR: Duration = Duration::from_secs(10);
+/// How long a node waits before it logs what it is waiting for, and how often it repeats that.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+const WARN_EVERY: Duration = Duration::from_secs(60);
+/// The pause before another look at the pings of other clusters.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 /// The timeout of one request.
 /// It covers a new connection with TLS over a slow link, whose round trip may not be measured yet.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -49,15 +54,26 @@ const STORE_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The member that was asked, and its response.
 type MemberReport = (NodeId, Answer, NodeStatus, PartitionMap);
 
+/// What the options say about the circumstances in which a cluster may be created.
+pub(crate) struct Terms {
+    /// Whether the members were given without ids. If so, the node also joins an existing cluster that was created from a
+    /// different member list.
+    pub is_list_plain: bool,
+    /// Empty if the options give none.
+    pub cluster_name: String,
+    /// How long the node listens for the pings of an existing cluster before it creates one.
+    pub listens_for: Duration,
+}
+
 /// Waits until it is known whether the cluster has yet to be created, and what its id is. `voters` are the `members` that
-/// hold the system partition. If the cluster is to be created and this node is a voter, returns the voters that have
-/// responded. Returns `None` if the cluster exists and this node has received its map, or must restart to join it.
+/// hold the system partition. If the cluster is to be created and this node is a voter, returns the other voters. Returns `None`
+/// if the cluster exists and this node has received its map, or must restart to join it.
 pub(crate) async fn is_to_begin(
     this: &ThisNode,
     dir: &Arc<dyn DataDir>,
     members: &[(NodeId, String)],
     voters: &[NodeId],
-    is_list_plain: bool,
+    terms: &Terms,
 ) -> Option<BTreeMap<NodeId, NodeInfo>> {
     let others: Vec<_> = members.iter().filter(|(id, _)| *id != this.node).collect();
     let mut own = Applicant {
@@ -65,8 +81,7 @@ pub(crate) async fn is_to_begin(
         cluster_name: this.own.identity().cluster_name.clone(),
         members: members.to_vec(),
         voters: voters.to_vec(),
-        is_list_plain,
-        has_seen_cluster: !others.is_empty() && restored::was_seen(&this.disk, dir.clone()).await,
+        is_list_plain: terms.is_list_plain,
         ..Applicant::default()
     };
 
@@ -75,51 +90,53 @@ pub(crate) async fn is_to_begin(
     let first_voter = voters.iter().min().copied();
     let mut founding = Founding { this, dir, first_voter, answers: Vec::new(), peers: BTreeMap::new(), keeps_derived_id: false };
     let mut map = this.map.subscribe();
-    let until = Instant::now() + SILENT_FOR;
+    let listens_until = Instant::now() + terms.listens_for;
+    let mut warn_at = Instant::now() + WARN_AFTER;
     let found = loop {
         if !map.borrow_and_update().partitions.is_empty() {
             return None;
         }
 
         own.cluster = this.own.identity().cluster;
-
-        // An id that the first voter did not choose was passed on from an earlier cluster. A new one under that id could not be
-        // told apart from it.
-        let is_inherited = !is_derived(own.cluster) && own.cluster != unique(own.cluster, this.own.identity().store);
-        own.has_seen_cluster |= is_inherited && first_voter == Some(own.id);
-
+        let mut unknown = None;
+        let mut wake_at = warn_at;
         match decide(Holding::Nothing(&own), &founding.answers) {
             Decision::Join => break "is in a cluster already",
             Decision::JoinRestored(_) => break "has a restored cluster",
-            Decision::Create(with) if founding.settle_id(own.is_late || with.len() == others.len()).await => {
-                let is_there = |id: &NodeId| with.iter().any(|peer| peer.id == *id);
-                for (node, addr) in others.iter().filter(|(id, _)| voters.contains(id) && !is_there(id)) {
-                    tracing::warn!(%node, addr, "a member has never answered; the cluster can be created without it");
+            Decision::Create => {
+                // The other voters may be pinged by the very cluster that is being created.
+                let is_first = first_voter == Some(this.node);
+                let has_listened = Instant::now() >= listens_until;
+                match if is_first { expected::look(this, &terms.cluster_name).await } else { Expected::ByNobody } {
+                    Expected::By(member) => {
+                        expected::join(this, dir.clone(), *member).await;
+                        return None;
+                    }
+                    Expected::ByUnknown(sender) => {
+                        unknown = Some(sender);
+                        wake_at = Instant::now() + LOOK_AGAIN_AFTER;
+                    }
+                    Expected::ByNobody if !has_listened => wake_at = listens_until.min(Instant::now() + LOOK_AGAIN_AFTER),
+                    Expected::ByNobody if founding.settle_id().await => {
+                        let voting = founding.peers.iter().filter(|(id, _)| voters.contains(id));
+                        return Some(voting.map(|(id, status)| (*id, status.node.clone())).collect());
+                    }
+                    Expected::ByNobody => {}
                 }
-                let voting = founding.peers.iter().filter(|(id, _)| voters.contains(id) && is_there(id));
-                return Some(voting.map(|(id, status)| (*id, status.node.clone())).collect());
             }
             _ => {}
+        }
+
+        if Instant::now() >= warn_at {
+            warn_at = Instant::now() + WARN_EVERY;
+            founding.warn(&others, unknown);
         }
 
         tokio::select! {
             Some(answer) = report_receiver.recv() => founding.hear(answer).await,
             Some(never) = asking.next() => match never {},
             Ok(()) = map.changed() => {}
-            // Only the timer sets the flag, so that a response that arrives at the same moment cannot suppress the warning.
-            () = sleep_until(until), if !own.is_late => {
-                own.is_late = true;
-                let first = others.iter().find(|(id, _)| Some(*id) == first_voter && !founding.peers.contains_key(id));
-                if let Some((node, addr)) = first {
-                    tracing::warn!(%node, addr, "the cluster waits for the member with the lowest id, which creates it; start that node");
-                } else if is_list_plain {
-                    tracing::warn!("a cluster is created from members without ids only once all of them answer; start them");
-                } else if own.has_seen_cluster {
-                    tracing::warn!("another member had a cluster, so this node waits for all members; start them");
-                } else if founding.peers.len() < members.len() / 2 {
-                    tracing::warn!("a cluster is created only by a majority of its members; start the others");
-                }
-            }
+            () = sleep_until(wake_at) => {}
         }
     };
     restored::give_way(this, dir.clone(), &format!("another member {found}: start this node again, and it joins that one")).await;
@@ -163,9 +180,25 @@ impl Founding<'_> {
         }
     }
 
-    /// Returns whether this node has the cluster's final id. The first voter chooses the id only after waiting for all members
-    /// (`has_waited`), because one of them may run an older program version.
-    async fn settle_id(&self, has_waited: bool) -> bool {
+    /// Logs what keeps the cluster from being created. `unknown` is a node of another cluster that pings this one.
+    fn warn(&self, others: &[&(NodeId, String)], unknown: Option<ForeignSender>) {
+        let missing: Vec<_> =
+            others.iter().filter(|(id, _)| !self.peers.contains_key(id)).map(|(_, addr)| addr.as_str()).collect();
+        if let Some(ForeignSender { cluster, host, .. }) = unknown {
+            tracing::warn!(
+                "a node on {host} expects a member of the cluster {cluster} at this address, so no new cluster is created; \
+                 empty the data directory, and start this node with `join` and the address of a member, or on another port"
+            );
+        } else if !missing.is_empty() {
+            let missing = missing.join(", ");
+            tracing::warn!(
+                "a cluster is created only once all its members answer; start {missing} with the same members and name"
+            );
+        }
+    }
+
+    /// Returns whether this node has the cluster's final id. The first voter chooses it.
+    async fn settle_id(&self) -> bool {
         let this = self.this;
         if !this.own.is_id_provisional() {
             // If a map has been received from another member, it is about to be published, so keep waiting.
@@ -178,10 +211,8 @@ impl Founding<'_> {
         if levels.any(|known| known < Level::HARDENING) {
             return true;
         }
-        if has_waited {
-            self.adopt(unique(this.own.identity().cluster, this.own.identity().store)).await;
-        }
-        has_waited
+        self.adopt(unique(this.own.identity().cluster, this.own.identity().store)).await;
+        true
     }
 
     /// Stores the cluster's unique id, and then starts using it. Retries until the write succeeds.

@@ -7,28 +7,20 @@
 //! ```
 //!
 //! Members keep the ids from their options, except that the restored node and member 1 swap theirs.
-//!
-//! **Invariant:** an empty member that has seen a restored cluster, even in an earlier run, does not create a new cluster while
-//! any member is unreachable. The new cluster would serve an empty store at the usual addresses.
-//!
-//! Members that have never seen the restored cluster cannot distinguish a restore from the first start of a new cluster. `rivals`
-//! handles that case.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_storage::system;
-use kontiki_types::{CallError, Condition, Error, NodeId, NodeInfo, NodeState, PartitionId};
+use kontiki_types::{CallError, Condition, NodeId, NodeInfo, NodeState, PartitionId};
 use tokio::time::sleep;
 
 use crate::base::env::DataDir;
-use crate::base::layout::SAW_CLUSTER_FILE;
-use crate::base::small_file::{self, io_error};
 use crate::cluster::identity::belonging::{Applicant, Decision, Holding, Stage, ask_all, decide};
 use crate::cluster::system::audit;
 use crate::cluster::system::system_write::{leading, node_is, put_node};
+use crate::state::Cause;
 use crate::state::this_node::ThisNode;
-use crate::state::{Cause, Disk};
 
 /// The timeout of a request to a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,23 +37,10 @@ pub(crate) fn addr_of(members: &[(NodeId, String)], member: NodeId) -> &str {
     members.iter().find(|(id, _)| *id == member).map_or("", |(_, addr)| addr.as_str())
 }
 
-/// Records in a new directory that another member had a cluster. Blocking.
-pub(crate) fn note_seen(dir: &dyn DataDir) -> Result<(), Error> {
-    let written = dir.root().and_then(|root| small_file::write(root.as_ref(), SAW_CLUSTER_FILE, &()));
-    written.map_err(|error| io_error(dir.path(), &format!("has a file {SAW_CLUSTER_FILE} that cannot be written"), error))
-}
-
-/// Returns whether [`note_seen`] was called for this directory. If the directory cannot be read, it returns `true` to be
-/// safe.
-pub(crate) async fn was_seen(disk: &Disk, dir: Arc<dyn DataDir>) -> bool {
-    let names = disk.blocking(move || dir.entries()).await;
-    !matches!(names, Ok(Ok(names)) if names.iter().all(|name| name != SAW_CLUSTER_FILE))
-}
-
 /// Stops this member, which has not opened a replica yet, and resets its data directory so that it counts as new.
 pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>, why: &str) {
     let identity = this.own.identity().clone();
-    let forget = move || note_seen(dir.as_ref()).and_then(|()| identity.forget(dir.as_ref()));
+    let forget = move || identity.forget(dir.as_ref());
     match this.disk.blocking(forget).await {
         Ok(Ok(())) => this.standing.exclude(Cause::StartsAgain, why.to_owned()),
         Ok(Err(error)) => this.standing.exclude(Cause::Lost, error.to_string()),

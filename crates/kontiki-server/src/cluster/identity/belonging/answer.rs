@@ -25,16 +25,6 @@ pub(crate) enum Stage {
     HasMap,
 }
 
-/// Whether a node holds writes of clients.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Content {
-    Empty,
-    /// A replica is not open, or has log entries that it has not applied.
-    #[default]
-    Unknown,
-    Written,
-}
-
 /// What one node says about itself. All addresses are canonical.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Answer {
@@ -50,7 +40,6 @@ pub(crate) struct Answer {
     pub has_fault: bool,
     /// The version of the newest write of a client. Reads leave the clock of a new partition at zero.
     pub written: Version,
-    pub content: Content,
     /// The address of each member, and whether a data directory was ever registered for it. Empty if the node has no map.
     pub members: BTreeMap<String, bool>,
     /// The addresses of the nodes that have left.
@@ -70,11 +59,6 @@ impl Answer {
             None => Stage::Waiting,
         };
 
-        let placed = map.partitions.iter().filter(|one| one.replica_on(status.node.id).is_some()).count();
-        let is_settled = stage == Stage::HasMap
-            && status.partitions.len() >= placed
-            && data().all(|replica| replica.fault.is_none() && replica.applied_index == replica.last_index);
-
         let written = data().map(|replica| replica.clock).max().unwrap_or_default();
         let members = || map.nodes.iter().filter(|node| node.state.is_member());
         Self {
@@ -88,11 +72,6 @@ impl Answer {
             uptime_ms: status.uptime_ms,
             has_fault: status.fault.is_some(),
             written,
-            content: match (written > Version::ZERO, is_settled) {
-                (true, _) => Content::Written,
-                (false, true) => Content::Empty,
-                (false, false) => Content::Unknown,
-            },
             members: members().map(|node| (canonical(&node.addr), node.store.is_some())).collect(),
             former: map.nodes.iter().filter(|node| !node.state.is_member()).map(|node| canonical(&node.addr)).collect(),
             vacant: members()
@@ -123,7 +102,7 @@ impl Answer {
     }
 
     /// Whether the cluster counts a node of another cluster among its members. A restore may have changed the name.
-    pub(super) fn claims(&self, other: &Self) -> bool {
+    pub(crate) fn claims(&self, other: &Self) -> bool {
         have_same_list(self.cluster, other.cluster)
             || (self.cluster_name == other.cluster_name && self.members.contains_key(&other.addr))
             || ((began_alone(self.cluster) || began_alone(other.cluster)) && self.lacks(&other.addr))
