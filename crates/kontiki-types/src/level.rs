@@ -94,6 +94,8 @@ impl Level {
     pub const WHOLE_BATCHES: Self = Self(18);
     /// `Command::Strict`, in which a put that keeps a TTL fails for an absent key.
     pub const KEPT_TTLS: Self = Self(18);
+    /// Checks that replace a diverged replica only if their request says so. An older leader ignores that field.
+    pub const KEEPING_CHECKS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 }
