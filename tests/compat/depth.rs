@@ -128,7 +128,11 @@ fn recipes(client: &Client, held: Held, term: Term, watched: &Watched<u64>, inst
     spawn(Queue::new(client, "name").push("key", "body"));
     spawn(Queue::new(client, "name").push_after(SECOND, "key", "body"));
     spawn(Queue::new(client, "name").work(1, async |_| Ok(WriteBatch::new())));
+    spawn(Queue::new(client, "name").work_until(async {}, SECOND, 1, async |_| Ok(WriteBatch::new())));
     spawn(Queue::new(client, "name").dead_letters(1));
+    spawn(Queue::new(client, "name").stats());
+    spawn(Queue::new(client, "name").retry("key", 1));
+    spawn(Queue::new(client, "name").cancel("key", 1));
     spawn(Registry::new(client).register("service", instance));
     spawn(Registry::new(client).channel("service"));
     spawn(Watched::<u64>::or_insert(client, "key", &1));

@@ -8,7 +8,7 @@
 //! | [`Election`] | leader election, with a value that other processes can observe |
 //! | [`Registry`] | the live instances of a service, and a tonic [`Channel`] that balances over them |
 //! | [`Watched`] | the JSON in a key as a typed value in memory, kept up to date |
-//! | [`Queue`] | jobs that complete exactly once, in FIFO order for each order key |
+//! | [`Queue`] | jobs that complete exactly once, in order for each order key |
 //!
 //! Each file depends only on those below it:
 //!
@@ -43,7 +43,7 @@ mod watched;
 pub use election::{Election, Leader, Term};
 pub use live::Live;
 pub use lock::{Held, Lock};
-pub use queue::{DeadLetter, Job, JobError, Queue};
+pub use queue::{DeadLetter, Job, JobError, JobFailure, JobState, ListedJob, Queue, QueueStats, WorkerReport};
 pub use registry::{Channel, Instance, Registration, Registry};
 pub use table::{
     Codec, CodecError, Index, Mismatch, MismatchKind, Query, SchemaError, Table, TableEvent, TableMirror, TableStream,

@@ -1,41 +1,74 @@
-//! A durable job queue. Each job completes exactly once. A job has an order key, like a message group id, and jobs with the same
-//! order key run in FIFO order. The order keys are hashed into shards, called lanes, which workers claim.
+//! A durable job queue, built on one rule: **a job's row is its whole state, and a worker records the attempt before it runs the
+//! job.** The first row of an order key may run once its time has come. The order keys are hashed into shards, called lanes, which
+//! the workers divide among themselves.
 //!
 //! ```text
-//!   worker       a worker's main loop under one lease: claims lanes (shards of the queue), reads them, runs jobs
-//!   scheduler    which lanes the worker holds, and what it reads and runs next
-//!   delayed      pushes jobs with a delay, and moves them into their lanes when they are due
-//!   assignment   the set of workers, their current claims, and the intended assignment of lanes
-//!   run          one attempt at a job, and the write that completes it
-//!   lane         the jobs of one lane in memory, and which of them may run
-//!   stored       keys and values
-//!   job          a job as the application sees it
+//!   push --> inbox --> filed by order key and due time --> started --> deleted with the job's batch
+//!              '-------- if nothing is ahead of it ----------^  '----> waiting for a retry, or dead
+//! ```
+//!
+//! ```text
+//!   admin      counts, lists, retry, cancel and pause
+//!   worker     a worker's main loop under one lease
+//!   adopter    takes over from the workers and delayed jobs of Kontiki 0.1.12
+//!   sweep      restores missing hints
+//!   run        one attempt at a job, and the write that ends it
+//!   lanes      which lane takes the next step
+//!   step       the reads and the write of one step in a lane
+//!   plan       what a step files and starts
+//!   crew       joining and leaving, and the assignment of lanes
+//!   context    what these parts share
+//!   policy     settings, and what becomes of a failed job
+//!   report     logs and figures
+//!   clock      the cluster's time
+//!   combiner   one write for many pushes or completions
+//!   io         bounded reads, and writes through outages
+//!   stored     keys and values
+//!   job        a job as the application sees it
 //! ```
 
-mod assignment;
-mod delayed;
+mod admin;
+mod adopter;
+mod clock;
+mod combiner;
+mod context;
+mod crew;
+mod io;
 mod job;
-mod lane;
+mod lanes;
+mod plan;
+mod policy;
+mod report;
 mod run;
-mod scheduler;
+mod step;
 mod stored;
+mod sweep;
 mod worker;
 
-use std::time::Duration;
+use std::fmt;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use kontiki_client::{Client, ScanOptions, WriteBatch};
-use kontiki_types::{Error, ErrorKind, Reject, Row};
-use tokio::time::sleep;
+use futures::FutureExt as _;
+use futures::future::FusedFuture as _;
+use kontiki_client::{Client, WriteBatch};
+use kontiki_types::{Error, ErrorKind, Reject, key, limits};
+use tokio::time::timeout;
 
-pub use self::job::{Job, JobError};
-use self::stored::{Keys, Stored, lane_of, number_of};
+pub use self::admin::{DeadLetter, JobState, ListedJob, QueueStats};
+use self::combiner::Combiner;
+pub use self::job::{Job, JobError, JobFailure};
+use self::policy::Policy;
+use self::report::Reporter;
+pub use self::report::WorkerReport;
+use self::stored::{Keys, Schedule, lane_of, number_of};
 use self::worker::Worker;
 use crate::calls::RETRY_AFTER;
 
-/// A durable job queue. Each job completes exactly once. Jobs that were pushed with the same order key (a message group id) run
-/// one at a time, in FIFO order.
+/// A durable job queue. Each job ends exactly once: completed, dead or cancelled. Jobs that were pushed with the same order key (a
+/// message group id) run one at a time, in the order of their due times.
 ///
 /// ```no_run
 /// # async fn send(_: &[u8], _: u128) -> std::io::Result<String> { Ok(String::new()) }
@@ -52,73 +85,113 @@ use crate::calls::RETRY_AFTER;
 /// .await
 /// # }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Queue {
     client: Client,
     name: Bytes,
-    ttl: Duration,
-    attempts: u32,
+    policy: Policy,
+    pushes: Arc<Combiner>,
 }
 
-/// A job that has used up all its attempts. It is kept until its key is deleted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct DeadLetter {
-    /// The key under which the dead letter is stored.
-    pub key: Bytes,
-    /// The job.
-    pub job: Job,
-    /// The first 1024 bytes of the job's last error message.
-    pub error: String,
+impl fmt::Debug for Queue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Queue").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
+/// The handle and its settings. They apply to the workers that it starts, so give all workers of a queue the same.
 impl Queue {
     /// Creates a handle for the named queue, whose keys are stored under `NAME/.queue/`. The name must be 1 to 1024 bytes
-    /// long and must not contain `/.queue`.
+    /// long and must not contain `/.queue`. Concurrent pushes through a handle and its clones share writes.
     pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
-        Self { client: client.clone(), name: Bytes::copy_from_slice(name.as_ref()), ttl: Duration::from_secs(10), attempts: 10 }
+        let pushes = Arc::new(Combiner::new(client, WriteBatch::new()));
+        Self { client: client.clone(), name: Bytes::copy_from_slice(name.as_ref()), policy: Policy::default(), pushes }
     }
 
     /// Sets how long an unresponsive worker keeps its jobs. The minimum is 500 ms, and the default is 10 s.
     #[must_use]
-    pub fn ttl(self, ttl: Duration) -> Self {
-        Self { ttl, ..self }
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.policy.ttl = ttl;
+        self
     }
 
-    /// Sets the number of failures after which a job becomes a dead letter. The minimum is 1, and the default is 10.
+    /// Sets the number of failures after which a job becomes a dead letter. The minimum is 1. The default is 85, which lasts for three
+    /// days with the default backoff.
     #[must_use]
-    pub fn attempts(self, attempts: u32) -> Self {
-        Self { attempts, ..self }
+    pub fn attempts(mut self, attempts: u32) -> Self {
+        self.policy.attempts = attempts;
+        self
     }
 
-    /// Adds a job after all existing jobs with the same order key, and returns its number. The order key may be at most
-    /// 1024 bytes long, and the body at most 1020 KiB.
+    /// Sets the pause after a job's first failure, which doubles with each further one up to `max`. The defaults are 1 s and 1 h. Up
+    /// to a tenth is added as jitter.
+    #[must_use]
+    pub fn backoff(mut self, first: Duration, max: Duration) -> Self {
+        (self.policy.backoff_first, self.policy.backoff_max) = (first, max);
+        self
+    }
+
+    /// Sets the time after which an attempt is cancelled, and fails. The default is 1 h, and `Duration::MAX` means no limit.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.policy.timeout = timeout;
+        self
+    }
+
+    /// Lets the successors of a job run when it becomes a dead letter. By default, they wait until it is retried or cancelled.
+    #[must_use]
+    pub fn skip_dead_jobs(mut self) -> Self {
+        self.policy.skips_dead = true;
+        self
+    }
+
+    /// Sets how long a due job may wait before its worker logs a warning. The default is 5 min.
+    #[must_use]
+    pub fn late_after(mut self, wait: Duration) -> Self {
+        self.policy.late_after = wait;
+        self
+    }
+
+    /// Has each worker pass its figures to a callback, every 10 s and at the end of [`Queue::work_until`]. The callback runs in the
+    /// worker's task, and must not block.
+    #[must_use]
+    #[doc(alias = "metrics")]
+    pub fn on_report(mut self, on_report: impl Fn(&WorkerReport) + Send + Sync + 'static) -> Self {
+        self.policy.on_report = Some(Arc::new(on_report));
+        self
+    }
+
+    fn keys(&self) -> Result<Keys, Error> {
+        Keys::of(&self.name)
+    }
+}
+
+/// Pushing jobs.
+impl Queue {
+    /// Adds a job that is due at once, and returns its number. The order key may be at most 1024 bytes long, and the body at most
+    /// 1020 KiB.
     ///
     /// The call can fail like any write. After `ErrorKind::Ambiguous`, the job may have been added.
     pub async fn push(&self, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<u128, Error> {
-        let lane = lane_of(order_key.as_ref());
-        let written = self.client.write(self.pushing(order_key, body)?).await?;
-        Ok(number_of(lane, written.version, 0))
+        self.send(None, order_key.as_ref(), body.as_ref()).await
+    }
+
+    /// Like [`Queue::push`], but the job is due once `delay` has passed on the cluster's clock. The delay may be up to 366 days.
+    #[doc(alias = "delay")]
+    pub async fn push_after(&self, delay: Duration, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<u128, Error> {
+        self.send(after(delay)?, order_key.as_ref(), body.as_ref()).await
+    }
+
+    /// Like [`Queue::push`], but the job is due when the cluster's clock reaches `time`. A time in the past means now.
+    #[doc(alias = "schedule")]
+    pub async fn push_at(&self, time: SystemTime, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<u128, Error> {
+        self.send(Some(at(time)), order_key.as_ref(), body.as_ref()).await
     }
 
     /// Returns the batch that [`Queue::push`] would write. Combine it with other writes using `WriteBatch::and`, or return
     /// it from a job.
     pub fn pushing(&self, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<WriteBatch, Error> {
-        let lane = Keys::of(&self.name)?.lane(lane_of(order_key.as_ref()));
-        Ok(WriteBatch::new().append(lane, stored::new_value(order_key.as_ref(), body.as_ref())?))
-    }
-
-    /// Adds a job that joins its order key once `delay` has passed, behind the jobs that are queued by then. It gets its number at
-    /// that moment. Jobs with equal delays keep their order.
-    ///
-    /// The delay is measured like a key's TTL, by the cluster's lease clock. The job is therefore never early, whatever wall
-    /// clocks do. It is late by about 0.3 s, plus any time for which the cluster was down, and a restore starts the delay again.
-    /// The delay may be up to 366 days. One below 500 ms is rounded up to that, unless it is zero.
-    ///
-    /// Workers of Kontiki 0.1.11 and older leave the job waiting until a newer worker has joined the queue.
-    #[doc(alias = "schedule", alias = "delay")]
-    pub async fn push_after(&self, delay: Duration, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.client.write(self.pushing_after(delay, order_key, body)?).await.map(drop)
+        self.batch(None, order_key.as_ref(), body.as_ref())
     }
 
     /// Returns the batch that [`Queue::push_after`] would write. The delay starts when the batch is written.
@@ -128,44 +201,86 @@ impl Queue {
         order_key: impl AsRef<[u8]>,
         body: impl AsRef<[u8]>,
     ) -> Result<WriteBatch, Error> {
-        if delay.is_zero() {
-            return self.pushing(order_key, body);
-        }
-        delayed::pushing(&Keys::of(&self.name)?, delay, stored::new_value(order_key.as_ref(), body.as_ref())?)
+        self.batch(after(delay)?, order_key.as_ref(), body.as_ref())
     }
 
-    /// Runs this worker's share of the jobs in the caller's task, at most `concurrency` at a time. Dropping the future
-    /// cancels the running jobs and hands them over to the other workers.
+    /// Returns the batch that [`Queue::push_at`] would write.
+    pub fn pushing_at(&self, time: SystemTime, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<WriteBatch, Error> {
+        self.batch(Some(at(time)), order_key.as_ref(), body.as_ref())
+    }
+
+    fn batch(&self, schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<WriteBatch, Error> {
+        let inbox = self.keys()?.inbox(lane_of(order_key), schedule.is_some());
+        Ok(WriteBatch::new().append(inbox, stored::new_value(schedule, order_key, body)?))
+    }
+
+    async fn send(&self, schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<u128, Error> {
+        let size_bytes = self.name.len() + order_key.len() + body.len();
+        let (version, index) = self.pushes.write(self.batch(schedule, order_key, body)?, size_bytes).await?;
+        Ok(number_of(lane_of(order_key), schedule.is_some(), version, index))
+    }
+}
+
+fn after(delay: Duration) -> Result<Option<Schedule>, Error> {
+    let delay_ms = clock::ms(delay);
+    if delay_ms > limits::TTL_MS_MAX {
+        return Err(Reject::invalid(format!("a job's delay is {delay:?}, and the limit is 366 days; use `push_at`")).into());
+    }
+    // The time of the push is rounded down to a millisecond.
+    Ok((delay_ms > 0).then_some(Schedule { delay_ms: delay_ms + 1, at_ms: 0 }))
+}
+
+fn at(time: SystemTime) -> Schedule {
+    Schedule { delay_ms: 0, at_ms: clock::ms(time.duration_since(UNIX_EPOCH).unwrap_or_default()) }
+}
+
+/// Running jobs.
+impl Queue {
+    /// Runs this worker's share of the jobs in the caller's task, at most `concurrency` at a time.
     ///
     /// The batch that `run` returns is written exactly once, atomically with the completion of the job. Any other side
-    /// effects of `run` may be repeated, with the same `Job::number`. If `run` fails or panics, or its batch is rejected, the job
-    /// is retried after 1 s, 2 s and so on, doubling up to 1 min. Running jobs are cancelled when the worker's lease may have
-    /// expired. To change a table exactly once, use [`Job::complete_in`].
+    /// effects of `run` may be repeated, with the same `Job::number`. To change a table exactly once, use [`Job::complete_in`].
+    ///
+    /// An attempt fails if `run` returns an error, panics or times out, if its batch is rejected, or if the worker crashes. Running
+    /// jobs are cancelled when the worker's lease may have expired, and fail too. See [`Queue::backoff`] and [`JobFailure`].
+    ///
+    /// Dropping the future cancels the running jobs, and a spawned task hands them to the other workers without counting their
+    /// attempts. A process that exits at once should use [`Queue::work_until`], which waits for that.
     ///
     /// The worker survives outages of the store. It returns only with a permanent error, such as `ErrorKind::Denied`.
-    pub async fn work(&self, concurrency: usize, run: impl AsyncFn(Job) -> Result<WriteBatch, JobError>) -> Result<(), Error> {
-        let keys = Keys::of(&self.name)?;
-        if concurrency == 0 || self.attempts == 0 {
-            let why = format!("a worker has concurrency {concurrency} and {} attempts; give 1 or more of each", self.attempts);
-            return Err(Reject::invalid(why).into());
-        }
-        let worker = Worker { client: self.client.clone(), keys, ttl: self.ttl, attempts: self.attempts, concurrency };
-        loop {
-            let Err(error) = worker.serve(&run).await;
+    pub fn work(
+        &self,
+        concurrency: usize,
+        run: impl AsyncFn(Job) -> Result<WriteBatch, JobError>,
+    ) -> impl Future<Output = Result<(), Error>> {
+        self.work_until(std::future::pending(), Duration::ZERO, concurrency, run)
+    }
+
+    /// Like [`Queue::work`], but stops gracefully when `stop` resolves. The worker then starts nothing new, and waits up to `grace`
+    /// for its running jobs. It cancels the rest, and hands them to the other workers without counting their attempts.
+    #[doc(alias = "shutdown", alias = "drain")]
+    pub async fn work_until(
+        &self,
+        stop: impl Future<Output = ()>,
+        grace: Duration,
+        concurrency: usize,
+        run: impl AsyncFn(Job) -> Result<WriteBatch, JobError>,
+    ) -> Result<(), Error> {
+        let keys = self.keys()?;
+        self.policy.check(concurrency)?;
+        let reporter = Reporter::new(key::display(&self.name));
+        let worker = Worker { client: &self.client, keys, policy: &self.policy, reporter, concurrency };
+
+        let mut stop = pin!(stop.fuse());
+        while let Err(error) = worker.serve(&run, stop.as_mut(), grace).await {
             if !error.is_retryable() && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version) {
                 return Err(error);
             }
-            tracing::warn!(%error, "a worker of a queue restarts");
-            sleep(RETRY_AFTER).await;
+            if stop.is_terminated() || timeout(RETRY_AFTER, stop.as_mut()).await.is_ok() {
+                break;
+            }
+            tracing::warn!(queue = worker.reporter.queue, %error, "a worker of a queue restarts");
         }
-    }
-
-    /// Returns up to `limit` dead letters, oldest first.
-    pub async fn dead_letters(&self, limit: u64) -> Result<Vec<DeadLetter>, Error> {
-        let rows: Vec<Row> =
-            self.client.scan(ScanOptions::prefix(Keys::of(&self.name)?.dead()).limit(limit)).try_collect().await?;
-        rows.iter()
-            .map(|row| Stored::read_dead(row).map(|Stored { key, job, error, .. }| DeadLetter { key, job, error }))
-            .collect()
+        Ok(())
     }
 }

@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use kontiki::recipes::{Queue, Table};
 use kontiki::{Client, Error, Node, WriteBatch};
@@ -37,7 +38,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // This map stands in for the mail service, which uses the job's number as an idempotency key.
     let delivered = RefCell::new(BTreeMap::new());
     let acknowledged = Semaphore::new(0);
-    let relay = outbox.work(4, async |job| {
+    let all_acknowledged = async { drop(acknowledged.acquire_many(3).await) };
+    // A service would stop at a signal. The worker then lets its running jobs finish.
+    let relay = outbox.work_until(all_acknowledged, Duration::from_secs(10), 4, async |job| {
         delivered.borrow_mut().insert(job.number, job.body.clone());
         if job.body.ends_with(b"sail") && job.failures == 0 {
             return Err("the mail was accepted, but the response was lost".into());
@@ -45,10 +48,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         acknowledged.add_permits(1);
         Ok(WriteBatch::new())
     });
-    tokio::select! {
-        stopped = relay => stopped?,
-        _ = acknowledged.acquire_many(3) => {}
-    }
+    relay.await?;
 
     let mails: Vec<_> = delivered.take().into_values().collect();
     assert_eq!(mails, ["order 1: rope", "order 2: sail", "order 3: oar"]);

@@ -31,7 +31,7 @@ impl From<u64> for Positive {
 #[test]
 fn a_panicking_job_becomes_a_dead_letter() {
     on_one_node(|client| async move {
-        let queue = Queue::new(&client, "q").attempts(2);
+        let queue = Queue::new(&client, "q").attempts(2).skip_dead_jobs();
         queue.push("a", "").await?;
         queue.push("a", "good").await?;
         let work = queue.work(1, async |job| Ok(WriteBatch::new().put("done", positive(job.body.len() as u64).to_string())));

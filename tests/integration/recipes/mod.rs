@@ -9,6 +9,7 @@ mod large_upgrade;
 mod lock;
 mod queries;
 mod queue;
+mod queue_control;
 mod queue_delays;
 mod queue_waits;
 mod registry;

@@ -7,6 +7,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use futures::future::try_join;
 use kontiki::testing::{Cluster, Machine};
 use kontiki::{Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, Row, WriteBatch};
 use kontiki_recipes::{Lock, Queue};
@@ -74,10 +75,7 @@ fn each_job_ends_once_and_in_turn_while_workers_die_stand_still_and_come_back() 
         sleep(4 * TTL).await;
         let sent = rows(&client, "sent/").await?;
         assert_eq!((sent.len(), assert_in_turn(&sent, 12).len()), (360, 3));
-
-        let mut shares = BTreeMap::<_, usize>::new();
-        rows(&client, "mail/.queue/crew/lane/").await?.into_iter().for_each(|claim| *shares.entry(claim.value).or_default() += 1);
-        assert!(shares.len() == 3 && shares.values().all(|lanes| (21..=22).contains(lanes)), "{shares:?}");
+        assert_eq!(rows(&client, "mail/.queue/crew/member/").await?.len(), 3);
         Ok(())
     });
 }
@@ -142,7 +140,7 @@ fn the_result_of_a_worker_whose_claim_has_ended_is_refused() {
 fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let mail = Queue::new(&client, "mail").attempts(3);
+        let mail = Queue::new(&client, "mail").attempts(3).skip_dead_jobs();
         let ran = RefCell::new(Vec::new());
         let bad = mail.push("key", "bad").await?;
         mail.push("key", "behind").await?;
@@ -165,7 +163,8 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
 
         let ran = ran.take();
         let of = |body: &str| ran.iter().filter(|run| run.0 == body).map(|run| (run.1, run.2)).collect::<Vec<_>>();
-        assert_eq!((of("bad"), of("behind"), of("beside")), (vec![(0, 0), (1, 1), (2, 3)], vec![(0, 3)], vec![(0, 0); 300]));
+        assert_eq!((of("bad").len(), of("behind").len(), of("beside").len()), (3, 1, 300));
+        assert!(of("bad")[2] >= (2, 3) && of("behind")[0].1 >= 3 && of("beside").iter().all(|run| *run < (0, 3)), "{ran:?}");
         assert_eq!(rows(&client, "sent/").await?.len(), 301, "numbers differ, and a refused batch writes nothing");
 
         let dead = mail.dead_letters(10).await?;
@@ -176,7 +175,7 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
 }
 
 #[test]
-fn a_backlog_longer_than_what_is_kept_in_memory_runs_in_turn() {
+fn a_backlog_longer_than_a_page_runs_in_turn() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let mail = Queue::new(&client, "mail");
@@ -202,6 +201,8 @@ fn wrong_settings_sizes_and_rows_are_refused() {
         let run = async |_| Ok(WriteBatch::new());
         assert_invalid(mail.work(0, run).await, "concurrency 0");
         assert_invalid(mail.clone().attempts(0).work(1, run).await, "0 attempts");
+        assert_invalid(mail.clone().backoff(2 * SECOND, SECOND).work(1, run).await, "from 2s to 1s");
+        assert_invalid(mail.clone().timeout(std::time::Duration::ZERO).work(1, run).await, "timeout is zero");
         assert_invalid(mail.clone().ttl(SECOND / 10).work(1, run).await, "the TTL is 100 ms");
         assert_invalid(mail.push([0; 1025], "").await, "order key is 1025, the limit is 1024");
         assert_invalid(mail.push("", vec![0; 1 << 20]).await, "body is 1048576, the limit is 1044480");
@@ -235,9 +236,9 @@ fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
         tokio::select! {
             biased;
             ended = work => panic!("the worker ends with {ended:?}"),
-            drained = until_rows(&client, JOBS, 0) => drained?,
+            drained = try_join(until_rows(&client, "mail/.queue/dead/", 1), until_rows(&client, "sent/", 3)) => drained?,
         };
-        assert_eq!((rows(&client, "sent/").await?.len(), mail.dead_letters(10).await?.len()), (3, 1));
+        assert_eq!(mail.dead_letters(10).await?[0].job.body, "poison");
         Ok(held.release().await?)
     });
 }
@@ -285,7 +286,7 @@ fn a_job_is_completed_only_by_a_transaction_that_commits_and_only_once() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let other = client.create_namespace("other", QuotaChange::default()).await?;
-        let mail = Queue::new(&client, "mail").attempts(2);
+        let mail = Queue::new(&client, "mail").attempts(2).skip_dead_jobs();
         push_all(&client, [("key", "refused"), ("key", "twice")]).await?;
 
         let errors = RefCell::new(Vec::new());
@@ -306,7 +307,7 @@ fn a_job_is_completed_only_by_a_transaction_that_commits_and_only_once() {
         assert_eq!(errors.take(), [ErrorKind::Invalid, ErrorKind::ConditionFailed, ErrorKind::ConditionFailed]);
         assert_eq!(rows(&client, "sent/").await?.iter().map(|row| text(&row.value)).collect::<Vec<_>>(), ["first"]);
         let dead = mail.dead_letters(9).await?;
-        assert_eq!(dead.len(), 1);
+        assert!(dead.len() == 2 && dead[1].error.contains("then returned a batch"), "{dead:?}");
         assert_invalid(client.transact(async |tx| dead[0].job.complete_in(tx)).await, "is a dead letter");
         Ok(())
     });

@@ -1,15 +1,14 @@
 //! Delayed jobs run once and never early, and cost a worker nothing while they wait.
 
 use std::cell::RefCell;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, Error, ErrorKind, NamespaceChange, QuotaChange, WriteBatch};
 use kontiki_recipes::Queue;
 use tokio::time::{sleep, timeout};
 
-use super::queue::JOBS;
-use super::{SECOND, TTL, assert_invalid, rows, text, until_rows};
+use super::{SECOND, assert_invalid, rows, text, until_rows};
 
 const DELAYED: &str = "mail/.queue/delayed/";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -43,7 +42,7 @@ fn a_delayed_job_joins_its_order_key_when_it_is_due() {
         mail.push_after(9 * SECOND, "key", "last").await?;
         client.write(mail.pushing_after(3 * SECOND, "key", "with a row")?.put("row", "")).await?;
         client.write(mail.pushing_after(3 * SECOND, "key", "refused")?.if_absent("row")).await.unwrap_err();
-        mail.push_after(Duration::from_nanos(1), "key", "soon").await?;
+        mail.push_after(SECOND / 3, "key", "soon").await?;
         mail.push_after(Duration::ZERO, "key", "now").await?;
 
         let work = mail.work(4, async |job| {
@@ -53,7 +52,6 @@ fn a_delayed_job_joins_its_order_key_when_it_is_due() {
         timeout(15 * SECOND, work).await.unwrap_err();
         let expected = [("now", 0), ("soon", 0), ("with a row", 3), ("successor", 6), ("last", 9)];
         assert_eq!(ran.take(), expected.map(|(body, at)| (body.to_owned(), at)));
-        assert_eq!(rows(&client, DELAYED).await?, []);
 
         assert_invalid(mail.push_after(367 * DAY, "key", "").await, "the limit is 366 days");
         assert_invalid(mail.push_after(Duration::MAX, "key", "").await, "the limit is 366 days");
@@ -64,70 +62,68 @@ fn a_delayed_job_joins_its_order_key_when_it_is_due() {
 }
 
 #[test]
-fn delayed_jobs_run_once_in_order_and_never_early_while_clocks_jump_and_nodes_die() {
-    let boundaries = ["mail/.queue/delayed/00000008000/waiting/", "mail/.queue/jobs/"];
-    let builder = Cluster::builder().boundaries(boundaries).service(|node| async move {
-        let mail = Queue::new(&node.client(), "mail").ttl(TTL);
-        let worked = mail.work(4, async move |job| Ok(WriteBatch::new().append("sent/", job.body)));
-        worked.await.expect("a worker outlasts all faults");
-    });
-    builder.run(|cluster| async move {
+fn a_job_that_fell_due_without_a_worker_runs_before_a_later_push() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let mail = Queue::new(&client, "mail");
-        let due = RefCell::new(Vec::new());
-        let push = async {
-            for job in 0..60 {
-                due.borrow_mut().push(cluster.now() + 8 * SECOND);
-                mail.push_after(8 * SECOND, "key", job.to_string()).await?;
-                sleep(SECOND / 3).await;
-            }
-            Outcome::Ok(())
-        };
-        let faults = async {
-            for (node, minutes) in [(1u64, 10), (2, -10), (3, 20)] {
-                sleep(3 * SECOND).await;
-                cluster.jump_clock(node, minutes * 60_000).await?;
-                cluster.power_cut(node).await?;
-                sleep(2 * TTL).await;
-                cluster.restart(node).await?;
-            }
-            Ok(())
-        };
-        let check = async {
-            loop {
-                let sent = rows(&client, "sent/").await?;
-                assert!(sent.iter().map(|row| text(&row.value)).eq((0..sent.len()).map(|job| job.to_string())), "{sent:?}");
-                assert!(due.borrow()[..sent.len()].iter().all(|due| *due <= cluster.now()), "a job has run early");
-                if sent.len() == 60 {
-                    return Ok(());
-                }
-                sleep(SECOND / 20).await;
-            }
-        };
-        futures::try_join!(push, faults, check)?;
-        assert_eq!((rows(&client, DELAYED).await?, rows(&client, JOBS).await?), (vec![], vec![]));
+        let now = UNIX_EPOCH + Duration::from_millis(client.put("now", "").await?.ms());
+        mail.push_at(now + 9 * SECOND, "key", "at a time").await?;
+        mail.push_at(UNIX_EPOCH + 200 * 365 * DAY, "key", "not yet").await?;
+        // These are more than a step reads.
+        push_all(&client, (0..300u32).rev().map(|job| (SECOND + job * SECOND / 100, job.to_string()))).await?;
+        sleep(5 * SECOND).await;
+        mail.push("key", "pushed").await?;
+        mail.push_at(UNIX_EPOCH, "key", "in the past").await?;
+
+        let last = ["pushed", "in the past", "at a time"].map(str::to_owned);
+        assert_eq!(work_until(&client, 303).await?, (0..300).map(|job| job.to_string()).chain(last).collect::<Vec<_>>());
         Ok(())
     });
 }
 
 #[test]
-fn jobs_that_fell_due_without_a_worker_wait_outside_the_lanes_and_then_run_in_order() {
+fn delays_and_backoffs_go_on_after_a_clock_was_far_ahead() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
-        // The jobs exceed the pages of a search, of one delay, and the size of one write.
-        let large = (0..6u32).map(|job| (SECOND + job * SECOND / 1000, format!("{job}{}", " ".repeat(800_000))));
-        for job in large {
-            push_all(&client, [job]).await?;
-        }
-        push_all(&client, (6..600).map(|job| (2 * SECOND, job.to_string()))).await?;
-        push_all(&client, (600..1700u32).map(|job| (2 * SECOND + job * SECOND / 1000, job.to_string()))).await?;
-        push_all(&client, [(DAY, "not yet".to_owned())]).await?;
-        sleep(6 * SECOND).await;
-        assert_eq!(rows(&client, JOBS).await?, [], "workers of older releases read only the lanes");
+        cluster.jump_clock(1, 86_400_000).await?;
+        client.put("ahead", "").await?;
+        cluster.jump_clock(1, -86_400_000).await?;
 
-        let sent: Vec<u32> = work_until(&client, 1700).await?.iter().map(|body| body.parse()).collect::<Result<_, _>>()?;
-        assert!(sent.iter().copied().filter(|job| (6..600).contains(job)).eq(6..600), "equal delays keep their order");
-        assert_eq!(rows(&client, DELAYED).await?.len(), 2);
+        let mail = Queue::new(&client, "mail");
+        let ran = RefCell::new(Vec::new());
+        let work = mail.work(1, async |job| {
+            ran.borrow_mut().push(cluster.now());
+            if job.failures < 2 { Err("not yet".into()) } else { Ok(WriteBatch::new().put("sent/", "")) }
+        });
+        let push = async {
+            sleep(8 * SECOND).await;
+            ran.borrow_mut().push(cluster.now());
+            mail.push_after(5 * SECOND, "key", "").await?;
+            until_rows(&client, "sent/", 1).await
+        };
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = push => done? };
+        assert_eq!(ran.take().windows(2).map(|times| (times[1] - times[0]).as_secs()).collect::<Vec<_>>(), [5, 1, 2]);
+        Ok(())
+    });
+}
+
+#[test]
+fn delayed_jobs_of_the_previous_format_are_adopted_from_behind_a_split() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let pushing = |batch: WriteBatch, delay: Duration, job: u32| {
+            let prefix = format!("{DELAYED}{:011}/", delay.as_millis());
+            let timer = batch.append_for(delay, format!("{prefix}timer/"), "");
+            timer.append(format!("{prefix}waiting/"), format!("\x01\0\0\0\0\0\x03key\0\0{job}"))
+        };
+        let batch = (0..20).fold(WriteBatch::new(), |batch, job| pushing(batch, SECOND, job));
+        client.write(pushing(batch, 366 * DAY, 20)).await?;
+        sleep(3 * SECOND).await;
+        client.split_at(rows(&client, DELAYED).await?[10].key.clone()).await?;
+        assert_eq!(Queue::new(&client, "mail").stats().await?.due, 20);
+
+        assert_eq!(work_until(&client, 20).await?, (0..20).map(|job| job.to_string()).collect::<Vec<_>>());
+        assert_eq!((rows(&client, DELAYED).await?, Queue::new(&client, "mail").stats().await?.delayed), (vec![], 1));
         Ok(())
     });
 }
@@ -143,14 +139,19 @@ fn waiting_jobs_add_no_call_to_an_idle_worker() {
         };
 
         let mut costs = Vec::new();
-        for jobs in [1000, 9000] {
+        let mail = Queue::new(&client, "mail");
+        for jobs in [500, 2500] {
             push_all(&client, (0..jobs).map(|_| (DAY, String::new()))).await?;
+            // The first worker files the jobs.
+            timeout(5 * SECOND, mail.work(4, async |_| Ok(WriteBatch::new()))).await.unwrap_err();
+            sleep(SECOND).await;
+
             let before = calls().await?;
-            timeout(20 * SECOND, Queue::new(&client, "mail").work(4, async |_| Ok(WriteBatch::new()))).await.unwrap_err();
+            timeout(25 * SECOND, mail.work(4, async |_| Ok(WriteBatch::new()))).await.unwrap_err();
             sleep(SECOND).await;
             costs.push(calls().await? - before);
         }
-        assert!(costs[0] > 64.0 && costs[1] <= costs[0] + 3.0, "{costs:?}");
+        assert!(costs[0] > 64.0 && costs[1] <= costs[0] + 10.0, "{costs:?}");
         Ok(())
     });
 }

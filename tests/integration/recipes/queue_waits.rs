@@ -16,8 +16,6 @@ use tokio::time::sleep;
 use super::queue::{JOBS, push_all};
 use super::{SECOND, rows, text, until_rows};
 
-const LANE_CLAIMS: &str = "mail/.queue/crew/lane/";
-const JOB_CLAIMS: &str = "mail/.queue/crew/job/";
 /// With this many order keys, every lane has some.
 const QUICK_JOBS: usize = 300;
 
@@ -74,21 +72,12 @@ async fn assert_quick_jobs_run(client: &Client) -> Outcome {
 async fn assert_drains(client: &Client, probe: &Probe) -> Outcome {
     probe.may_end.store(true, Relaxed);
     until_rows(client, JOBS, 0).await?;
-    until_rows(client, JOB_CLAIMS, 0).await?;
+
     assert!(!probe.has_overlap.load(Relaxed));
     for (key, attempts) in probe.attempts.lock().expect("no holder panics").iter() {
         assert!(attempts.is_sorted_by(|a, b| a < b), "{key}: {attempts:?}");
     }
     Ok(())
-}
-
-/// Returns how many lanes each worker holds, in ascending order.
-async fn shares(client: &Client) -> Result<Vec<usize>, Error> {
-    let mut shares = BTreeMap::<_, usize>::new();
-    rows(client, LANE_CLAIMS).await?.into_iter().for_each(|claim| *shares.entry(claim.value).or_default() += 1);
-    let mut shares: Vec<_> = shares.into_values().collect();
-    shares.sort_unstable();
-    Ok(shares)
 }
 
 #[test]
@@ -111,7 +100,7 @@ fn failing_jobs_and_backlogs_hold_up_only_their_order_keys() {
 
 #[test]
 fn lanes_move_at_once_and_their_long_jobs_run_on() {
-    Cluster::builder().nodes(1).boundaries([LANE_CLAIMS]).run(|cluster| async move {
+    Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let probe = Arc::new(Probe::default());
         start_worker(&client, &probe);
@@ -124,8 +113,7 @@ fn lanes_move_at_once_and_their_long_jobs_run_on() {
             start_worker(&client, &probe);
             sleep(5 * SECOND).await;
         }
-        assert_eq!(shares(&client).await?, [21, 21, 22]);
-        assert!(!rows(&client, JOB_CLAIMS).await?.is_empty());
+
         assert_quick_jobs_run(&client).await?;
 
         assert_drains(&client, &probe).await?;
@@ -147,38 +135,6 @@ fn jobs_run_in_turn_while_workers_keep_joining() {
         }
         assert!(!rows(&client, JOBS).await?.is_empty(), "the moves meet jobs");
         assert_drains(&client, &probe).await
-    });
-}
-
-/// A worker of Kontiki 0.1.11 registers with an empty value, and ignores claims on jobs.
-#[test]
-fn no_lane_with_a_running_job_moves_to_a_worker_of_an_older_release() {
-    Cluster::builder().nodes(1).run(|cluster| async move {
-        let client = cluster.client().await?;
-        let probe = Arc::new(Probe::default());
-        start_worker(&client, &probe);
-        push_all(&client, (0..200).map(|key| (format!("video-{key}"), "Long"))).await?;
-        sleep(2 * SECOND).await;
-        let busy: BTreeSet<_> = rows(&client, JOBS).await?.iter().map(|job| text(&job.key[JOBS.len()..][..2])).collect();
-
-        let older = WriteBatch::new().put("mail/.queue/crew/worker/!", "").put("mail/.queue/crew/worker/~", "");
-        client.write(older.clone()).await?;
-        sleep(2 * SECOND).await;
-        let claims = rows(&client, LANE_CLAIMS).await?;
-        assert!(busy.iter().all(|lane| claims.iter().any(|claim| claim.key.ends_with(lane.as_bytes()))));
-        assert_eq!(rows(&client, JOB_CLAIMS).await?, []);
-
-        // If such a worker is next in line when a lane's holder dies, the lane's former holder must give way.
-        client.write(WriteBatch::new().delete("mail/.queue/crew/worker/!").delete("mail/.queue/crew/worker/~")).await?;
-        let second = start_worker(&client, &probe);
-        sleep(2 * SECOND).await;
-        client.write(older).await?;
-        sleep(2 * SECOND).await;
-        assert_eq!(probe.running.lock().expect("no holder panics").len(), 200);
-        second.abort();
-        until_rows(&client, JOB_CLAIMS, 0).await?;
-        assert!(probe.running.lock().expect("no holder panics").len() < 200);
-        Ok(())
     });
 }
 

@@ -1,28 +1,86 @@
-//! A job as the application sees it, and the conditions under which it can be completed.
+//! A job and its failures, as the application sees them.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::{Transaction, WriteBatch};
-use kontiki_types::{Error, NamespaceId, Reject, Version};
+use kontiki_types::{Error, NamespaceId, Reject};
 
 /// The error with which a job fails.
 pub type JobError = Box<dyn std::error::Error + Send + Sync>;
+
+/// An error that also says whether and when its job is retried. Return it from the job itself, not as the source of another error.
+///
+/// ```
+/// # use std::time::Duration;
+/// use kontiki_recipes::{JobError, JobFailure};
+///
+/// fn error_for(status: u16) -> JobError {
+///     match status {
+///         410 => JobFailure::permanent("the mailbox is gone").into(),
+///         429 => JobFailure::retry_after(Duration::from_secs(60), "too many requests").into(),
+///         _ => format!("the receiver answered with {status}").into(),
+///     }
+/// }
+/// ```
+#[derive(Clone, Debug)]
+pub struct JobFailure {
+    pub(super) message: String,
+    pub(super) retry: Retry,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Retry {
+    Backoff,
+    After(Duration),
+    Never,
+}
+
+impl JobFailure {
+    /// Retries the job after this pause instead of its backoff. The attempt counts like any other.
+    #[doc(alias = "snooze")]
+    pub fn retry_after(pause: Duration, error: impl fmt::Display) -> Self {
+        Self { message: error.to_string(), retry: Retry::After(pause) }
+    }
+
+    /// Makes the job a dead letter at once.
+    #[doc(alias = "discard")]
+    pub fn permanent(error: impl fmt::Display) -> Self {
+        Self { message: error.to_string(), retry: Retry::Never }
+    }
+
+    pub(super) fn plain(message: String) -> Self {
+        Self { message, retry: Retry::Backoff }
+    }
+
+    pub(super) fn of(error: JobError) -> Self {
+        error.downcast::<Self>().map_or_else(|error| Self::plain(error.to_string()), |failure| *failure)
+    }
+}
+
+impl fmt::Display for JobFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for JobFailure {}
 
 /// A job, as it is passed to a worker.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Job {
-    /// The job's number. It is unique within the queue, stays the same across attempts, and increases among the jobs of one
-    /// order key.
+    /// The job's id, which its push has returned. It is unique within the queue, stays the same across attempts, and increases with
+    /// each push for one order key.
     pub number: u128,
-    /// The order key. Jobs with the same order key run one at a time, in FIFO order.
+    /// The order key. Jobs with the same order key run one at a time, in the order of their due times.
     pub order_key: Bytes,
     /// The payload that was pushed.
     pub body: Bytes,
-    /// The number of failed attempts so far. An attempt whose worker crashed does not count.
+    /// The number of failed attempts so far. An attempt whose worker crashed or lost its lease counts too.
     pub failures: u32,
     /// Present in a job that a worker runs.
     pub(super) attempt: Option<Arc<Attempt>>,
@@ -32,12 +90,12 @@ impl Job {
     /// Completes the job when the transaction commits, so that the transaction is applied exactly once. Use it to change a table
     /// with indexes or a version, or to write something that depends on a read.
     ///
-    /// After the commit, return an empty batch from the job. The job is complete whatever it returns, so any other batch is
-    /// discarded, and logged as an error. If the transaction does not commit, the job's result counts as usual. Pass on the
+    /// After the commit, return an empty batch from the job. The job is complete whatever it returns. Any other batch is
+    /// not applied, and a dead letter reports the mistake. If the transaction does not commit, the job's result counts as usual. Pass on the
     /// transaction's error, even `ErrorKind::Ambiguous`: the job runs again only if the commit was not applied.
     ///
     /// The transaction fails with `ErrorKind::ConditionFailed` if the job is already complete, or its worker has lost it. This
-    /// call fails with `Invalid` for a dead letter, and for a transaction in another namespace.
+    /// call fails with `Invalid` for a job from a list, and for a transaction in another namespace.
     ///
     /// ```no_run
     /// # use kontiki_client::{Client, WriteBatch};
@@ -60,7 +118,7 @@ impl Job {
     pub fn complete_in(&self, tx: &mut Transaction) -> Result<(), Error> {
         let invalid = |why: String| Error::from(Reject::invalid(format!("job {} {why}", self.number)));
         let Some(attempt) = &self.attempt else {
-            return Err(invalid("is a dead letter, which cannot be completed; delete its key instead".to_owned()));
+            return Err(invalid("is a dead letter or from a list, and cannot be completed; cancel it instead".to_owned()));
         };
         let own = attempt.namespace;
         let other = tx.namespace_id();
@@ -69,7 +127,7 @@ impl Job {
         }
 
         attempt.is_in_transaction.store(true, Relaxed);
-        tx.also(attempt.guard().delete(attempt.key.clone()));
+        tx.also(attempt.completion.clone());
         Ok(())
     }
 }
@@ -97,18 +155,8 @@ impl fmt::Debug for Job {
 /// What identifies one attempt at a job.
 pub(super) struct Attempt {
     pub(super) namespace: NamespaceId,
-    /// The key that exists for as long as the worker's lease does.
-    pub(super) worker_key: Bytes,
-    /// The job's key and version.
-    pub(super) key: Bytes,
-    pub(super) version: Version,
+    /// The conditional write that completes the job.
+    pub(super) completion: WriteBatch,
     /// Whether a transaction of the application may have completed the job.
     pub(super) is_in_transaction: AtomicBool,
-}
-
-impl Attempt {
-    /// Returns the conditions of every write that ends this attempt. Only one such write can be applied.
-    pub(super) fn guard(&self) -> WriteBatch {
-        WriteBatch::new().if_exists(self.worker_key.clone()).if_version(self.key.clone(), self.version)
-    }
 }

@@ -1,107 +1,117 @@
 //! One attempt at a job, and the write that completes the job or records its failure.
 //!
-//! **Invariant:** every write is conditional on the worker's lease, and on the job's version. Writes are therefore safe to retry,
-//! and only one of them can complete the job. A worker that still has its lease has either the claim on the job's lane (queue
-//! shard), or a claim on the job itself.
+//! **Invariant:** every write is conditional on the worker's lease, and on the version with which the start was recorded. Writes are
+//! therefore safe to retry, and only one of them can end the attempt.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_client::{Client, WriteBatch, backoff};
+use futures::FutureExt as _;
+use kontiki_client::WriteBatch;
 use kontiki_types::{Error, ErrorKind};
+use tokio::time::timeout;
 
-use super::job::{Attempt, Job};
-use super::stored::{Keys, Stored, lane_in};
+use super::context::Context;
+use super::crew::lease_lost;
+use super::io;
+use super::job::{Attempt, Job, JobError, JobFailure};
+use super::plan::Started;
+use super::stored::Stored;
 use crate::calls::retry_transient;
+use crate::panics;
 
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const RETURNED_TOO_LATE: &str = "the job was completed by `complete_in`, and then returned a batch, which was not applied; \
+    pass such a batch to `tx.also`, and cancel this dead letter, because a retry would repeat the transaction";
 
-/// Returns a job's backoff after the given number of failures.
-pub(super) fn pause(failures: u32) -> Duration {
-    backoff(PAUSE_FIRST, PAUSE_MAX, failures.saturating_sub(1))
+/// Runs a job whose start is recorded, and stores the result. Returns its order key.
+pub(super) async fn run(
+    context: &Context<'_>,
+    started: Started<'_>,
+    handler: &impl AsyncFn(Job) -> Result<WriteBatch, JobError>,
+) -> Result<Bytes, Error> {
+    let stored = &started.stored;
+    let completion = stored.unchanged().delete(stored.key.clone());
+    let attempt = Arc::new(Attempt {
+        namespace: context.client.namespace_id(),
+        completion: context.guarded(completion.clone()),
+        is_in_transaction: AtomicBool::new(false),
+    });
+    let job = Job { attempt: Some(Arc::clone(&attempt)), ..stored.job.clone() };
+
+    let limit = context.policy.timeout;
+    let handled = async {
+        let timed_out = |_| JobFailure::plain(format!("the job was cancelled at its timeout of {limit:?}"));
+        timeout(limit, handler(job)).await.map_err(timed_out)?.map_err(JobFailure::of)
+    };
+    let result = AssertUnwindSafe(handled).catch_unwind().await;
+    let result = result.unwrap_or_else(|panic| Err(JobFailure::plain(panics::describe(panic))));
+    settle(context, stored.clone(), completion, attempt.is_in_transaction.load(Relaxed), result).boxed().await?;
+    Ok(stored.job.order_key.clone())
 }
 
-/// Returns the error for a worker that has lost its claims on the queue's lanes (shards).
-pub(super) fn lanes_lost(why: &str) -> Error {
-    Error::new(ErrorKind::LeaseEnded, format!("the worker has lost its lanes: {why}"))
-}
-
-/// One attempt at a job.
-pub(super) struct Run<'a> {
-    client: &'a Client,
-    keys: &'a Keys,
+async fn settle(
+    context: &Context<'_>,
     stored: Stored,
-    attempt: Arc<Attempt>,
+    completion: WriteBatch,
+    is_in_transaction: bool,
+    result: Result<WriteBatch, JobFailure>,
+) -> Result<(), Error> {
+    if is_in_transaction && !is_still_running(context, &stored).await? {
+        context.reporter.completed();
+        let has_batch = result.is_ok_and(|batch| !batch.is_empty());
+        return if has_batch { keep_as_evidence(context, stored).await } else { Ok(()) };
+    }
+
+    let failure = match result {
+        Err(failure) => failure,
+        Ok(batch) => match complete(context, &stored, completion, batch).await {
+            Ok(()) => {
+                context.reporter.completed();
+                return Ok(());
+            }
+            Err(refusal) => JobFailure::plain(refusal.to_string()),
+        },
+    };
+
+    let (batch, failed) = context.policy.fail(context.keys, Stored { losses: 0, ..stored.clone() }, failure);
+    match io::write(context.client, context.guarded(batch)).await {
+        Ok(version) => context.clock.observe(version),
+        Err(refusal) if refusal.error.kind() != ErrorKind::ConditionFailed => return Err(refusal.error),
+        Err(_) if is_still_running(context, &stored).await? => return Err(lease_lost("the result of a job was refused")),
+        Err(refusal) if refusal.may_have_applied => {}
+        // The job was cancelled, or completed by a write whose response was lost.
+        Err(_) => return Ok(()),
+    }
+    context.report(&failed);
+    Ok(())
 }
 
-impl<'a> Run<'a> {
-    pub(super) fn new(client: &'a Client, keys: &'a Keys, worker_key: Bytes, stored: Stored) -> Self {
-        let attempt = Attempt {
-            namespace: client.namespace_id(),
-            worker_key,
-            key: stored.key.clone(),
-            version: stored.version,
-            is_in_transaction: AtomicBool::new(false),
-        };
-        Self { client, keys, stored, attempt: Arc::new(attempt) }
+async fn complete(context: &Context<'_>, stored: &Stored, completion: WriteBatch, batch: WriteBatch) -> Result<(), Error> {
+    // The application's batches are never combined, because the conditions of one would not see the writes of another.
+    if batch == WriteBatch::new() {
+        return retry_transient(|| context.completions.write(completion.clone(), 2 * stored.key.len())).await.map(drop);
     }
+    io::write(context.client, context.guarded(completion.and(batch))).await.map(drop).map_err(|refusal| refusal.error)
+}
 
-    /// Returns the job for the application.
-    pub(super) fn job(&self) -> Job {
-        Job { attempt: Some(Arc::clone(&self.attempt)), ..self.stored.job.clone() }
+/// Returns whether the job's row still records this worker's attempt.
+async fn is_still_running(context: &Context<'_>, stored: &Stored) -> Result<bool, Error> {
+    let row = retry_transient(|| context.client.get(stored.key.clone())).await?;
+    row.map_or(Ok(false), |row| Ok(Stored::read(context.keys, &row)?.state == stored.state))
+}
+
+/// Stores a dead letter for a completed job whose batch can no longer be applied with its completion. It holds back nothing.
+async fn keep_as_evidence(context: &Context<'_>, stored: Stored) -> Result<(), Error> {
+    let number = stored.job.number;
+    let value = Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() }.dead_value();
+    // If the row exists, the attempt was taken from this worker, and the transaction has not committed.
+    let letter = WriteBatch::new().if_absent(stored.key).put(context.keys.dead_letter(number), value);
+    match io::write(context.client, letter).await {
+        Ok(_) => context.reporter.failed(number, RETURNED_TOO_LATE, true),
+        Err(refusal) if refusal.error.kind() == ErrorKind::ConditionFailed => {}
+        Err(refusal) => return Err(refusal.error),
     }
-
-    /// Writes the result of the attempt. Returns the number of the job's failures if it is still queued for a retry.
-    pub(super) async fn settle(&self, result: Result<WriteBatch, String>, attempts: u32) -> Result<Option<u32>, Error> {
-        let Stored { key, job, .. } = &self.stored;
-        if self.attempt.is_in_transaction.load(Relaxed) && self.read_again().await?.is_none() {
-            if result.is_ok_and(|batch| !batch.is_empty()) {
-                let number = job.number;
-                tracing::error!(%number, "a transaction has completed a job, so its batch is discarded; pass it to `tx.also`");
-            }
-            return Ok(None);
-        }
-
-        let error = match result {
-            Ok(batch) => match self.write(WriteBatch::new().delete(key.clone()).and(batch)).await {
-                Ok(()) => return Ok(None),
-                Err(refusal) => refusal.to_string(),
-            },
-            Err(error) => error,
-        };
-
-        let value = self.stored.failed(&error);
-        let is_dead = job.failures.saturating_add(1) >= attempts;
-        let count = if is_dead {
-            WriteBatch::new().delete(key.clone()).put(self.keys.dead_letter(job.number), value)
-        } else {
-            WriteBatch::new().put(key.clone(), value)
-        };
-
-        match self.write(count).await {
-            Ok(()) => tracing::warn!(number = %job.number, is_dead, error, "a job has failed"),
-            // There are two possible causes. An earlier attempt to record this failure or to complete the job was applied, but
-            // its response was lost. Or the worker has lost its lease.
-            Err(refusal) if refusal.kind() == ErrorKind::ConditionFailed => {}
-            Err(refusal) => return Err(refusal),
-        }
-        self.read_again().await
-    }
-
-    async fn write(&self, changes: WriteBatch) -> Result<(), Error> {
-        let guarded = self.attempt.guard().and(changes);
-        retry_transient(|| self.client.write(guarded.clone())).await.map(drop)
-    }
-
-    /// Returns the number of the job's failures, or `None` if the job is no longer queued.
-    async fn read_again(&self) -> Result<Option<u32>, Error> {
-        let Some(row) = retry_transient(|| self.client.get(self.stored.key.clone())).await? else { return Ok(None) };
-        if retry_transient(|| self.client.get(self.attempt.worker_key.clone())).await?.is_none() {
-            return Err(lanes_lost("its lease has ended while a job ran"));
-        }
-        Ok(Some(Stored::read(lane_in(self.stored.job.number), &row)?.job.failures))
-    }
+    Ok(())
 }

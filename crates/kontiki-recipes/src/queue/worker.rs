@@ -1,183 +1,254 @@
-//! The main loop of a worker, for the lifetime of one lease. It does all the I/O, and the scheduler makes all the decisions.
+//! The main loop of a worker, for the lifetime of one lease.
 //!
 //! ```text
-//!   watch the workers --> claim lanes        watch the jobs --> read a lane --> run --> complete, or back off
+//!   watch the workers --> own lanes --+
+//!   watch the jobs, timers -----------+--> step: file jobs, record starts --> run --> complete, or record the failure
 //! ```
 
-use std::convert::Infallible;
-use std::panic::AssertUnwindSafe;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::{BoxFuture, FusedFuture};
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use kontiki_client::{Client, ScanOptions, WatchOptions, WriteBatch};
-use kontiki_types::{Error, ErrorKind, key};
-use tokio::time::sleep;
+use futures::{FutureExt as _, StreamExt as _};
+use kontiki_client::{Client, Watch, WatchOptions, WriteBatch};
+use kontiki_types::{Error, ErrorKind};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use super::assignment::Crew;
-use super::delayed::Promoter;
+use super::adopter::{self, Takeover};
+use super::context::Context;
+use super::crew::{self, Membership, lease_lost};
 use super::job::{Job, JobError};
-use super::lane::{Next, WINDOW_BYTES, WINDOW_JOBS};
-use super::run::{Run, lanes_lost, pause};
-use super::scheduler::{Claimed, Scheduler};
-use super::stored::{Keys, Stored, WORKER_VALUE, lane_in};
-use crate::calls::retry_transient;
-use crate::lease_guard::LeaseGuard;
+use super::lanes::Lanes;
+use super::policy::Policy;
+use super::report::Reporter;
+use super::step::{Step, Stepped};
+use super::stored::{Keys, LANES, Slot};
+use super::{clock, run, sweep};
+use crate::calls::RETRY_AFTER;
 use crate::mirror::{Mirror, next_update};
-use crate::panics;
 
-/// The time within which a write that claims or releases lanes usually shows up in the watch on the workers' keys.
-const CLAIMS_SHOW_AFTER: Duration = Duration::from_millis(100);
+/// The interval at which a worker reports, reads the cluster's clock and sweeps a page.
+const TICK: Duration = Duration::from_secs(10);
+/// The pause after a step has lost against another write.
+const CONFLICT_PAUSE: Duration = Duration::from_millis(10);
 
-/// The settings of one worker.
-pub(super) struct Worker {
-    pub(super) client: Client,
+pub(super) struct Worker<'a> {
+    pub(super) client: &'a Client,
     pub(super) keys: Keys,
-    pub(super) ttl: Duration,
-    pub(super) attempts: u32,
+    pub(super) policy: &'a Policy,
+    pub(super) reporter: Reporter,
     pub(super) concurrency: usize,
 }
 
-impl Worker {
-    /// Registers the worker, and processes jobs until an error occurs.
-    pub(super) async fn serve(&self, handler: &impl AsyncFn(Job) -> Result<WriteBatch, JobError>) -> Result<Infallible, Error> {
-        let lease = self.client.new_lease(self.keys.crew(), self.ttl);
-        let worker_key = self.keys.worker(&lease.id().to_string());
-        let join = WriteBatch::new().put_with(&lease, worker_key.clone(), WORKER_VALUE);
-        let (_lease_guard, _) = LeaseGuard::begin(&self.client, lease.clone(), join).await?;
+impl Worker<'_> {
+    /// Processes jobs until an error occurs, or until `stop` has resolved and the jobs have ended or had their `grace`.
+    pub(super) async fn serve(
+        &self,
+        handler: &impl AsyncFn(Job) -> Result<WriteBatch, JobError>,
+        mut stop: Pin<&mut impl FusedFuture<Output = ()>>,
+        grace: Duration,
+    ) -> Result<(), Error> {
+        let mut membership = tokio::select! {
+            biased;
+            () = &mut stop => return Ok(()),
+            joined = Membership::join(self.client, &self.keys, self.policy.ttl).boxed() => joined?,
+        };
+        let lease = membership.lease.clone();
+        let context = &Context::new(self.client, &self.keys, self.policy, &self.reporter, lease.id().to_string());
+        context.clock.observe(membership.joined);
+        let mut dispatcher = Dispatcher::new(context, self.concurrency);
 
-        // Start the watch before reading any lane, so that no job is missed between the read and the watch.
-        let mut pushes = self.client.watch(WatchOptions::prefix(self.keys.jobs()).keys_only().without_deletes().newest_only());
-        next_update(&mut pushes).await?;
-
-        // A claim on a lane must not be seen before the claims on its running jobs.
-        let mut crew = Mirror::in_order(&self.client, WatchOptions::prefix(self.keys.crew()));
-        let mut scheduler = Scheduler::new(self.keys.clone(), lease.clone());
         let mut in_doubt = pin!(lease.in_doubt());
-        let mut promoter = FuturesUnordered::new();
-        let mut claims = FuturesUnordered::new();
-        let mut reads = FuturesUnordered::new();
         let mut runs = FuturesUnordered::new();
-        let mut pauses = FuturesUnordered::new();
-        loop {
-            scheduler.take_and_leave_lanes()?;
-            if claims.is_empty() {
-                claims.extend(scheduler.claims_to_write().map(|batch| self.claim(batch)));
+        let mut deadline = FuturesUnordered::<Sleep>::new();
+        let mut has_dropped_steps = false;
+        let mut started = Vec::new();
+        while deadline.is_empty() || !runs.is_empty() {
+            for started in started.drain(..) {
+                runs.push(run::run(context, started, handler));
             }
-
-            match (scheduler.crew.promotes, promoter.is_empty()) {
-                (true, true) => promoter.push(Promoter { client: &self.client, keys: &self.keys }.run().boxed()),
-                (false, false) => promoter.clear(),
-                _ => {}
-            }
-
-            while runs.len() < self.concurrency
-                && let Some((claimed, mut next)) = scheduler.begin_run()
-            {
-                let worker_key = worker_key.clone();
-                runs.push(async move {
-                    let (stored, prefetched) = self.load(&mut next).boxed().await?;
-                    let Some(stored) = stored else { return Ok(Ran { claimed, next, prefetched, failures: None }) };
-                    let run = Run::new(&self.client, &self.keys, worker_key, stored);
-                    let handled = async { handler(run.job()).await.map_err(|error| error.to_string()) };
-                    let result =
-                        AssertUnwindSafe(handled).catch_unwind().await.unwrap_or_else(|panic| Err(panics::describe(panic)));
-                    let failures = run.settle(result, self.attempts).boxed().await?;
-                    Ok::<_, Error>(Ran { claimed, next, prefetched, failures })
-                });
-            }
-
-            for (claimed, from) in scheduler.begin_reads() {
-                reads.push(self.read(claimed, from));
-            }
-
+            let running = runs.len();
+            dispatcher.begin_steps();
+            membership.may_have_jobs = has_dropped_steps || !runs.is_empty() || !dispatcher.steps.is_empty();
             tokio::select! {
                 biased;
-                () = &mut in_doubt => return Err(lanes_lost("no lease renewal was answered within the TTL")),
-                update = crew.next() => if update?.1 {
-                    scheduler.crew = Crew::read(&self.keys, &scheduler.id, &crew.rows)
-                        .ok_or_else(|| lanes_lost("it is no longer registered"))?;
-                },
-                Some(error) = promoter.next() => return Err(error),
-                Some(written) = claims.next() => written?,
-                Some((claimed, order_key)) = pauses.next() => scheduler.change(claimed, |lane| lane.wake(&order_key)),
+                () = &mut in_doubt => return Err(lease_lost("no renewal was answered within the TTL")),
+                () = &mut stop => {
+                    has_dropped_steps = dispatcher.stop(membership.stopping());
+                    deadline.push(sleep(grace));
+                }
+                Some(()) = deadline.next() => break,
                 Some(ran) = runs.next() => {
-                    let Ran { claimed, next: Next { number, order_key, .. }, prefetched, failures } = ran?;
-                    scheduler.end_run(number);
-                    if let Some(failures) = failures {
-                        scheduler.change(claimed, |lane| lane.back_off(&order_key));
-                        pauses.push(after(pause(failures), (claimed, order_key)));
-                    } else {
-                        scheduler.change(claimed, |lane| lane.remove_first(&order_key, prefetched));
+                    // The slots of jobs that have ended together go to one step.
+                    let mut ran = Some(ran);
+                    while let Some(order_key) = ran {
+                        dispatcher.lanes.end_run(&order_key?);
+                        ran = runs.next().now_or_never().flatten();
                     }
                 }
-                update = next_update(&mut pushes) => update?.events.iter().for_each(|event| scheduler.pushed(&event.key)),
-                // This comes last, because an embedded node has the next page of a long backlog ready at once.
-                Some(read) = reads.next() => {
-                    let (claimed, Read { jobs, unread, has_more }) = read?;
-                    scheduler.change(claimed, |lane| lane.end_read(jobs, unread, has_more));
+                stepped = dispatcher.next(&membership, running).boxed() => started = stepped?.started,
+            }
+        }
+
+        membership.may_have_jobs = has_dropped_steps || !runs.is_empty();
+        drop(runs);
+        report(context, 0);
+        membership.leave().await;
+        Ok(())
+    }
+}
+
+fn report(context: &Context<'_>, running: usize) {
+    let Policy { late_after, on_report, .. } = context.policy;
+    context.reporter.send(running, *late_after, |report| on_report.iter().for_each(|on_report| on_report(report)));
+}
+
+/// Everything that a worker does beside running jobs.
+struct Dispatcher<'a> {
+    context: &'a Context<'a>,
+    lanes: Lanes,
+    steps: FuturesUnordered<BoxFuture<'a, (Step, Result<Stepped<'a>, Error>)>>,
+    crew: Mirror,
+    changes: Watch,
+    /// No lane is read before the watch on the jobs has begun, so that no change is missed in between.
+    is_watching: bool,
+    is_stopping: bool,
+    takeover: Option<Takeover>,
+    /// Each of these holds one future at most.
+    crew_write: FuturesUnordered<BoxFuture<'a, Result<(), Error>>>,
+    adopter: FuturesUnordered<BoxFuture<'a, Error>>,
+    chores: FuturesUnordered<BoxFuture<'a, Option<Bytes>>>,
+    sweep_from: Bytes,
+    tick_at: Instant,
+}
+
+impl<'a> Dispatcher<'a> {
+    fn new(context: &'a Context<'a>, concurrency: usize) -> Self {
+        let Context { client, keys, .. } = *context;
+        // Unordered: the events only wake lanes.
+        let changes = client.watch(WatchOptions::prefix(keys.jobs()).keys_only().without_deletes().newest_only());
+        Self {
+            context,
+            lanes: Lanes::new(concurrency),
+            steps: FuturesUnordered::new(),
+            crew: Mirror::in_order(client, WatchOptions::prefix(keys.crew())),
+            changes,
+            is_watching: false,
+            is_stopping: false,
+            takeover: None,
+            crew_write: FuturesUnordered::new(),
+            adopter: FuturesUnordered::new(),
+            chores: FuturesUnordered::new(),
+            // Workers begin in different lanes, so that frequent deploys leave none unswept.
+            sweep_from: keys.filed_in(crc32fast::hash(context.id.as_bytes()) as usize % LANES),
+            tick_at: Instant::now() + TICK,
+        }
+    }
+
+    fn begin_steps(&mut self) {
+        let context = self.context;
+        while let Some(step) = self.lanes.begin_step() {
+            let taken = async move {
+                let stepped = step.take(context).await;
+                (step, stepped)
+            };
+            self.steps.push(taken.boxed());
+        }
+    }
+
+    /// Starts nothing more. Returns whether steps were in progress, which may still record starts.
+    fn stop(&mut self, stopping: WriteBatch) -> bool {
+        let client = self.context.client;
+        self.is_stopping = true;
+        self.lanes.assign(None);
+        self.adopter.clear();
+        // If the write fails, the lanes move when the worker has left.
+        self.crew_write =
+            [async move { client.write(stopping).await.map(drop).or(Ok::<(), Error>(())) }.boxed()].into_iter().collect();
+        !std::mem::take(&mut self.steps).is_empty()
+    }
+
+    /// Handles one event. This is cancel safe.
+    async fn next(&mut self, membership: &Membership, running: usize) -> Result<Stepped<'a>, Error> {
+        let context = self.context;
+        if self.takeover == Some(Takeover::Ready) && self.crew_write.is_empty() && !self.is_stopping {
+            self.crew_write.push(adopter::take_over(context, membership.lease.clone(), self.crew.rows.clone()).boxed());
+        }
+
+        let wake_at = self.lanes.next_timer().map_or(self.tick_at, |timer| timer.min(self.tick_at));
+        tokio::select! {
+            biased;
+            update = self.crew.next(), if self.is_watching && !self.is_stopping => if update?.1 {
+                self.assign()?;
+            },
+            Some(written) = self.crew_write.next() => written?,
+            Some(error) = self.adopter.next() => return Err(error),
+            Some(swept) = self.chores.next() => self.sweep_from = swept.unwrap_or_else(|| self.sweep_from.clone()),
+            () = sleep_until(wake_at) => self.wake(running),
+            Some((step, stepped)) = self.steps.next() => {
+                let stepped = stepped.or_else(|error| self.after_failed_step(error))?;
+                self.lanes.end_step(&step, &stepped);
+                return Ok(stepped);
+            }
+            update = next_update(&mut self.changes), if !self.is_stopping => {
+                self.is_watching = true;
+                for event in update?.events {
+                    let Some(lane) = context.keys.lane_at(&event.key) else { continue };
+                    self.lanes.wake(lane, matches!(context.keys.slot(&event.key), Ok(Slot::Pushed { .. })).into());
                 }
             }
         }
+        Ok(Stepped::default())
     }
 
-    /// Writes a batch that claims or releases lanes and jobs. The worker learns the outcome from its watch on the workers' keys.
-    async fn claim(&self, batch: WriteBatch) -> Result<(), Error> {
-        match self.client.write(batch).boxed().await {
-            Err(error) if !error.is_retryable() && error.kind() != ErrorKind::ConditionFailed => Err(error),
-            _ => after(CLAIMS_SHOW_AFTER, Ok(())).await,
-        }
+    fn after_failed_step(&self, error: Error) -> Result<Stepped<'a>, Error> {
+        let pause = match error.kind() {
+            ErrorKind::ConditionFailed => CONFLICT_PAUSE,
+            kind if error.is_retryable() || matches!(kind, ErrorKind::QuotaExceeded | ErrorKind::Version) => RETRY_AFTER,
+            _ => return Err(error),
+        };
+        tracing::debug!(queue = self.context.reporter.queue, %error, "a worker repeats a step");
+        Ok(Stepped { wait: Some(pause), ..Stepped::default() })
     }
 
-    /// Reads one page of a lane's jobs.
-    async fn read(&self, claimed: Claimed, from: Bytes) -> Result<(Claimed, Read), Error> {
-        let rest = ScanOptions::range(from.clone(), key::prefix_end(&self.keys.lane(claimed.0)));
-        let rest = rest.limit(WINDOW_JOBS.into()).page(WINDOW_JOBS, WINDOW_BYTES);
-        let page = retry_transient(|| {
-            let mut pages = self.client.scan_pages(rest.clone());
-            async move { pages.try_next().await }
-        });
-        let (rows, resume) = page.await?.map(|page| (page.rows, page.resume)).unwrap_or_default();
-        let has_more = resume.is_some() || rows.len() == WINDOW_JOBS as usize;
-        let unread = resume.or_else(|| rows.last().map(|last| key::successor(&last.key))).unwrap_or(from);
-        let jobs = rows.iter().map(|row| Stored::read(claimed.0, row)).collect::<Result<_, _>>()?;
-        Ok((claimed, Read { jobs, unread, has_more }))
-    }
-
-    /// Returns a job that is about to run, unless it has left the queue, and the successors that were read with it.
-    async fn load(&self, next: &mut Next) -> Result<(Option<Stored>, Vec<Stored>), Error> {
-        if let Some(stored) = next.cached.take() {
-            return Ok((Some(stored), Vec::new()));
+    fn assign(&mut self) -> Result<(), Error> {
+        let Context { keys, ref id, reporter, .. } = *self.context;
+        let rank = crew::rank(keys, id, &self.crew.rows).ok_or_else(|| lease_lost("it is no longer registered"))?;
+        let takeover = Takeover::of(keys, &self.crew.rows);
+        if self.takeover.replace(takeover) != Some(takeover) && takeover == Takeover::Waits {
+            tracing::warn!(queue = reporter.queue, "a worker waits until the workers of Kontiki 0.1.12 and older have stopped");
         }
 
-        let keys: Vec<_> = [next.number].iter().chain(&next.prefetch).map(|number| self.keys.job(*number)).collect();
-        let rows = retry_transient(|| self.client.get_many(&keys)).await?;
-        let lane = lane_in(next.number);
-        let mut jobs = rows.iter().map(|row| row.as_ref().map(|row| Stored::read(lane, row)));
-        let stored = jobs.next().flatten().transpose()?;
-        Ok((stored, jobs.flatten().collect::<Result<_, _>>()?))
+        let is_serving = takeover == Takeover::Done && !self.crew.rows.contains_key(&keys.paused());
+        self.lanes.assign(is_serving.then_some(rank));
+        match (self.lanes.is_first(), self.adopter.is_empty()) {
+            (true, true) => self.adopter.push(adopter::adopt_delayed(self.context).boxed()),
+            (false, false) => self.adopter.clear(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn wake(&mut self, running: usize) {
+        self.lanes.fire_timers();
+        if Instant::now() < self.tick_at {
+            return;
+        }
+
+        self.tick_at = Instant::now() + TICK;
+        self.lanes.inspect();
+        report(self.context, running);
+        if self.chores.is_empty() {
+            self.chores.push(chores(self.context, self.lanes.is_first().then(|| self.sweep_from.clone())).boxed());
+        }
     }
 }
 
-async fn after<T>(pause: Duration, value: T) -> T {
-    sleep(pause).await;
-    value
-}
-
-/// One page of a lane's jobs.
-struct Read {
-    jobs: Vec<Stored>,
-    unread: Bytes,
-    has_more: bool,
-}
-
-/// The outcome of an attempt at a job.
-struct Ran {
-    claimed: Claimed,
-    next: Next,
-    prefetched: Vec<Stored>,
-    /// The number of the job's failures, if it is still queued.
-    failures: Option<u32>,
+/// Reads the clock, and sweeps a page if one is given. Returns the start of the next page. A failure only postpones both.
+async fn chores(context: &Context<'_>, sweep_from: Option<Bytes>) -> Option<Bytes> {
+    let postponed = |error: &Error| tracing::debug!(queue = context.reporter.queue, %error, "a worker postpones its sweep");
+    context.clock.observe(clock::read(context.client, context.keys).await.inspect_err(postponed).ok()?);
+    sweep::sweep(context, sweep_from?).await.inspect_err(postponed).ok()
 }

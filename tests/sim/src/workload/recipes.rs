@@ -145,7 +145,8 @@ async fn work(shared: &Shared, client: &Client, pushing: impl Future<Output = ()
         }
     };
 
-    let queue = Queue::new(client, QUEUE).ttl(ttl(shared));
+    // Faults cost attempts, so a growing backoff could outlast the run.
+    let queue = Queue::new(client, QUEUE).ttl(ttl(shared)).backoff(LOOK_EVERY, LOOK_EVERY).attempts(u32::MAX);
     tokio::select! {
         biased;
         () = drained => {}
