@@ -13,6 +13,7 @@ mod network;
 mod older_copy;
 mod overload;
 mod programs;
+mod queue;
 mod replica_checks;
 mod round_trips;
 mod schedules;
