@@ -206,7 +206,7 @@ impl Loops<'_> {
 /// Returns how long a new node listens for the pings of an existing cluster. Only a node that can ask no other member waits
 /// for them, and only on a fixed port, because no cluster knows any other.
 fn listens_for(options: &NodeOptions) -> Duration {
-    let has_fixed_port = options.network && !options.listen.ends_with(":0");
+    let has_fixed_port = !options.listen.is_empty() && !options.listen.ends_with(":0");
     if has_fixed_port && options.members.len() <= 1 {
         ping::arrives_within(Duration::from_millis(options.raft.election_max_ms))
     } else {
