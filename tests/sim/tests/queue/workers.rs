@@ -51,7 +51,7 @@ pub(super) async fn supervise(cluster: &Cluster, world: &Shared, node: NodeId) {
             let (clock, shared) = (cluster.clone(), Arc::clone(world));
             let ended = cluster.on(node, move |process| work(clock, shared, node, process.client())).await;
             if let Ok(Err(error)) = ended
-                && !error.is_retryable()
+                && !error.is_transient()
                 && error.kind() != ErrorKind::NoNamespace
             {
                 world.lock().errors.push(error);
