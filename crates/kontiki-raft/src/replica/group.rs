@@ -38,6 +38,7 @@ use crate::base::type_config::{ReplicaNode, TypeConfig};
 use crate::log::disk_watch::DiskWatch;
 use crate::log::flush::{FlushBarrier, ReplicaProgress};
 use crate::replica::bypass::Bypass;
+use crate::replica::clock_advances::ClockAdvances;
 use crate::replica::divergence::Divergence;
 use crate::replica::election::Elections;
 use crate::replica::freshness::Freshness;
@@ -83,6 +84,7 @@ struct Inner {
     staleness: Staleness,
     lease_time: LeaseTime,
     lock_waits: LockWaits,
+    clock_advances: ClockAdvances,
     surveyor: Surveyor,
     trimmer: Trimmer,
     timeline: Arc<Timeline>,
@@ -185,6 +187,7 @@ impl Group {
             staleness: Staleness::new(shared.clone(), parts.freshness),
             lease_time: LeaseTime::new(shared.clone()),
             lock_waits: LockWaits::new(shared.clone()),
+            clock_advances: ClockAdvances::new(shared.clone()),
             surveyor: Surveyor::new(shared.clone(), parts.range_memory),
             trimmer: Trimmer::new(shared.clone(), parts.progress.clone(), parts.flush),
             shared,
@@ -358,10 +361,7 @@ impl Group {
     pub async fn advance_clock(&self, to: Version) -> Result<Version, CallError> {
         self.shared().leads().await?;
         self.check_not_far_ahead(to)?;
-        match self.shared().propose(Command::AdvanceClock { to }).await? {
-            Reply::Clock(clock) => Ok(clock),
-            other => Err(unexpected(other)),
-        }
+        self.inner.clock_advances.advance(to).await
     }
 
     /// Raises the partition's horizon (its oldest readable version), at most to the partition's clock, and returns the new

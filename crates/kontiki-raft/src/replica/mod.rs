@@ -4,6 +4,7 @@
 
 pub(crate) mod bypass;
 pub(crate) mod claims;
+mod clock_advances;
 pub(crate) mod divergence;
 pub(crate) mod election;
 pub(crate) mod freshness;
