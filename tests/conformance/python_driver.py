@@ -74,7 +74,7 @@ class Commands:
         return await done(self.client.transact(body if self.is_async else lambda tx: move(tx, tx.get(source), tx.get(target))))
 
     async def watch(self, prefix, mark=None):
-        self.updates = self.client.watch(prefix, after=mark and bytes.fromhex(mark), in_order=True)
+        self.updates = self.client.watch(prefix, after=mark and bytes.fromhex(mark))
 
     async def next(self):
         update = await anext(self.updates) if self.is_async else next(self.updates)

@@ -43,7 +43,7 @@ mod quorum;
 pub(crate) mod tuple;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kontiki_types::access::OnBehalf;
@@ -83,6 +83,8 @@ struct Shared {
     merged: AtomicU64,
     contended: Mutex<contention::Queues>,
     renewer: Renewer,
+    /// The size of the events that all ordered watches of this client hold back.
+    held_event_bytes: Arc<AtomicUsize>,
 }
 
 impl Shared {
@@ -94,6 +96,7 @@ impl Shared {
             merged: AtomicU64::new(0),
             contended: Mutex::default(),
             renewer: Renewer::default(),
+            held_event_bytes: Arc::default(),
         }
     }
 }

@@ -23,7 +23,7 @@ impl Mirror {
         Self { watch: client.watch(keys.rows_first().newest_only()), rows: Rows::new(), has_changed: true }
     }
 
-    /// Like [`Mirror::new`], but the copy is always a state that the rows had. This may delay it if they span several partitions.
+    /// Like [`Mirror::new`], but loads the rows again instead of reading a large backlog.
     pub(crate) fn in_order(client: &Client, keys: WatchOptions) -> Self {
         Self { watch: client.watch(keys.in_order_or_reload()), rows: Rows::new(), has_changed: true }
     }

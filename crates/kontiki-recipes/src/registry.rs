@@ -104,7 +104,8 @@ impl Registry {
 
     /// Tracks the instances of a service, sorted by address. If several have the same address, only the newest is included.
     pub async fn resolve(&self, service: &str) -> Result<Live<Vec<Instance>>, Error> {
-        Live::begin(&self.client, WatchOptions::prefix(prefix(service)?), |rows, _| Ok(instances(rows))).await
+        // Instances are independent of each other, so an unavailable partition must not hide the changes in another.
+        Live::begin(&self.client, WatchOptions::prefix(prefix(service)?).unordered(), |rows, _| Ok(instances(rows))).await
     }
 
     /// Returns a channel for tonic clients that balances calls over the instances of a service.

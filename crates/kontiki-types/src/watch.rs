@@ -90,4 +90,7 @@ pub struct Subscription {
     pub until: Version,
     /// The filters for the events.
     pub filters: Filters,
+    /// Whether the replica reports each advance of its closed version promptly, even without events. An ordered watch of
+    /// several partitions needs that, because each of them holds back the events of the others.
+    pub reports_progress: bool,
 }

@@ -15,10 +15,11 @@ use super::watches::{Reader, told};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Writes while `faults` runs, and checks that a plain and an ordered watch each deliver every write once.
+/// Writes while `faults` runs, and checks that an unordered and an ordered watch each deliver every write once.
 async fn tells_all_during(client: &Client, faults: impl Future<Output = Outcome>) -> Outcome {
     let is_over = std::cell::Cell::new(false);
-    let mut readers = join_all([WatchOptions::all(), WatchOptions::all().in_order()].map(|all| Reader::begin(client, all))).await;
+    let mut readers =
+        join_all([WatchOptions::all().unordered(), WatchOptions::all()].map(|all| Reader::begin(client, all))).await;
     let writing = async {
         let mut written = Vec::new();
         while !is_over.get() {

@@ -95,6 +95,21 @@ async fn watches_are_shared_cancelled_and_half_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_runs_many_watches_that_get_whole_transactions_by_default() {
+    let (_cluster, case, channel) = start().await;
+    let mut stream = WatchStream::open(&channel).await;
+    let ids: Vec<u64> = (1..=100).collect();
+    for id in &ids {
+        stream.create(*id, v1::CreateWatch { prefix: case.prefix.into(), ..Default::default() }).await;
+    }
+
+    let batch = kontiki::WriteBatch::new().put(case.key("a"), "1").put(case.key("q"), "1");
+    let responses = stream.told(&ids, case.client.write(batch).await.expect("written").version).await;
+    assert!(responses.iter().all(|response| [0, 2].contains(&response.events.len())), "{responses:?}");
+    assert!(ids.iter().all(|id| events_of(&responses, *id) == 2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_watch_waits_for_credit() {
     let (_cluster, case, channel) = start().await;
     for route in [None, Some(route(&case, "k"))] {
@@ -183,6 +198,7 @@ async fn refusals() {
         (v1::CreateWatch { start: "a".into(), ..good.clone() }, "*a prefix and a range; give one of them"),
         (v1::CreateWatch { from: Some(create_watch::From::Mark("junk".into())), ..good.clone() }, "*this is not a valid mark*"),
         (v1::CreateWatch { until_version: 7, ..good.clone() }, "*until_version needs a route*"),
+        (v1::CreateWatch { in_order: true, unordered: true, ..good.clone() }, "*contradicts itself*"),
         (v1::CreateWatch { without_puts: true, without_deletes: true, ..good }, "*contradicts itself*"),
         (v1::CreateWatch { from: None, ..routed.clone() }, "*a watch with a route needs `from`*"),
         (v1::CreateWatch { rows_first: true, ..routed.clone() }, "*a watch with a route needs `from`*"),

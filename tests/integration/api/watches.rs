@@ -190,8 +190,10 @@ async fn behind_a_mark(case: &Case, other: &Client) {
     }
     let after = case.everything().after(kept.parse().expect("a mark"));
     assert_eq!(told(case.prefix, Reader::begin(other, after.clone()).await.caught_up().await), ["a=2", "a=3", "q=1"]);
-    let newest = told(case.prefix, Reader::begin(other, after.newest_only()).await.caught_up().await);
-    assert!(newest.ends_with(&["a=3".into(), "q=1".into()]), "{newest:?}");
+    for after in [after.clone(), after.unordered()] {
+        let newest = told(case.prefix, Reader::begin(other, after.newest_only()).await.caught_up().await);
+        assert!(newest.ends_with(&["a=3".into(), "q=1".into()]), "{newest:?}");
+    }
     let mut behind_the_scan = Reader::begin(other, case.everything().after_version(scanned)).await;
     assert_eq!(told(case.prefix, behind_the_scan.caught_up().await), ["a=1", "a=2", "a=3", "q=1"]);
 }
@@ -219,7 +221,7 @@ async fn filters(case: &Case) {
 
 /// Versions increase across three partitions, and a transaction arrives in one update, both live and from history.
 async fn in_order(case: &Case) {
-    let mut live = Reader::begin(&case.client, case.everything().in_order()).await;
+    let mut live = Reader::begin(&case.client, case.everything()).await;
     let began = live.mark.clone();
     let writer = async |names: &[&str]| {
         let mut written = Vec::new();
@@ -248,7 +250,7 @@ async fn in_order(case: &Case) {
     let mut written = [three, two, one].concat();
     written.sort();
     assert_eq!(seen, written);
-    assert_eq!(read(&mut Reader::begin(&case.client, case.everything().in_order().after(began)).await).await, written);
+    assert_eq!(read(&mut Reader::begin(&case.client, case.everything().after(began)).await).await, written);
 
     live.caught_up().await;
     case.put("a", "beside idle partitions").await;
@@ -270,7 +272,7 @@ async fn large_version(case: &Case) {
     for at in 0..count {
         case.put(&format!("k{at:02}"), vec![at as u8; limits::VALUE_BYTES_MAX]).await;
     }
-    let asked = WatchOptions::prefix(case.key("k")).with_previous().in_order();
+    let asked = WatchOptions::prefix(case.key("k")).with_previous();
     let mut live = Reader::begin(&case.client, asked.clone()).await;
     live.caught_up().await;
     let later = asked.after(live.mark.clone());
@@ -288,7 +290,6 @@ async fn bad_input(case: &Case) {
     for (options, sentence) in [
         (case.everything().without_puts().without_deletes(), contradicts),
         (case.everything().without_puts().rows_first(), contradicts),
-        (case.everything().newest_only().in_order(), contradicts),
         (WatchOptions::range("b", "b"), "invalid request: the range of the watch is empty; give an end above its start"),
         (WatchOptions::range("b", "a"), "invalid request: *"),
         (WatchOptions::prefix(vec![b'k'; 20_000]), "*20*"),

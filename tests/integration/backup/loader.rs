@@ -103,7 +103,7 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
     assert!(changed_after(&plain, before).await == expected);
     assert!(changed_after(&plain, last).await.is_empty());
 
-    let mut watch = plain.watch(WatchOptions::all().after_version(before).in_order());
+    let mut watch = plain.watch(WatchOptions::all().after_version(before));
     let mut events: Vec<Event> = Vec::new();
     let watching = async {
         while events.len() < found.len() {

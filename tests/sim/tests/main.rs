@@ -20,5 +20,6 @@ mod seeds;
 mod situations;
 mod slow_calls;
 mod spans;
+mod watches;
 
 kontiki_testing::deterministic!();

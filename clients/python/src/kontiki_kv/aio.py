@@ -195,13 +195,14 @@ class Client:
         end: Data = b"",
         after: bytes | str | int | None = None,
         rows_first: bool = False,
-        in_order: bool = False,
+        in_order: bool = True,
         keys_only: bool = False,
     ) -> Watch:
         """Watches a prefix, a key or `[start, end)`. Every write sent after the watch has started is delivered exactly once.
 
         `after` is the `mark` of an update, also as hexadecimal text, or the `version` of a scan. `rows_first` starts with a
-        snapshot of all rows. `in_order` delivers events in version order, and each transaction in a single update.
+        snapshot of all rows. Events arrive in version order, and each transaction in a single update. With `in_order=False`, no
+        partition waits for another, and only the events of the same key are in order.
         """
         if key is not None:
             if prefix is not None or start or end:
@@ -210,7 +211,8 @@ class Client:
                 raise InvalidError("the key is empty; to watch all keys, give no key")
             start, end = key, encode(key) + b"\0"
         start, end = bounds(prefix, start, end)
-        create = watch_pb2.CreateWatch(start=start, end=end, rows_first=rows_first, in_order=in_order, keys_only=keys_only)
+        create = watch_pb2.CreateWatch(start=start, end=end, rows_first=rows_first, keys_only=keys_only, unordered=not in_order)
+        create.in_order = in_order and key is None  # Older nodes must be told, and admit only 64 such watches.
         if isinstance(after, Data):
             create.mark = _mark(after)
         elif after is not None:

@@ -31,9 +31,12 @@ pub struct WatchArgs {
     /// Print no values
     #[arg(long)]
     pub keys_only: bool,
-    /// Print in version order across all partitions, not only for each key
-    #[arg(long)]
+    /// Print in version order across all partitions, with whole transactions, as by default
+    #[arg(long, conflicts_with = "unordered")]
     pub in_order: bool,
+    /// Print each partition's writes without waiting for the others; only those of one key are in order
+    #[arg(long)]
+    pub unordered: bool,
 }
 
 /// Arguments of `lock`.

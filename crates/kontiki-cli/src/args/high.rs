@@ -546,7 +546,7 @@ fn watch(args: WatchArgs, encoding: Encoding) -> Result<Task, Failure> {
     };
     let options = args.after.into_iter().fold(options, WatchOptions::after);
     let options = if args.rows { options.rows_first() } else { options };
-    let options = if args.in_order { options.in_order() } else { options };
+    let options = if args.unordered { options.unordered() } else { options };
     Ok(Task::Watch { options: if args.keys_only { options.keys_only() } else { options }, keys_only: args.keys_only })
 }
 

@@ -3,11 +3,13 @@
 //! ```text
 //!   options   what to watch
 //!   watcher   scans the initial snapshot, then runs one stream per partition and builds a resume token for all of them
-//!   sorter    for `in_order`: buffers events until all partitions have reached their version
+//!   sorter    buffers events until all partitions have reached their version, unless the watch is unordered
+//!   demand    decides when to advance the clock of a partition that holds events back
 //! ```
 //!
 //! A watch is driven by its caller's task. While it is not polled, it requests nothing.
 
+mod demand;
 mod options;
 mod sorter;
 mod watcher;
@@ -35,7 +37,8 @@ const UPDATE_EVERY: Duration = Duration::from_millis(900);
 #[non_exhaustive]
 #[doc(alias = "WatchResponse")]
 pub struct Update {
-    /// The writes. Events for the same key are in version order. May be empty.
+    /// The writes, in version order, and with all writes of a transaction together. May be empty. An initial snapshot is in key
+    /// order, and with `WatchOptions::unordered` only the events of the same key are in order.
     pub events: Vec<Event>,
     /// The resume token, which covers all events delivered so far. Store it together with the state that you derive from
     /// the events, and pass it to `WatchOptions::after` to resume.
@@ -81,6 +84,9 @@ impl Stream for Watch {
 impl Client {
     /// Watches a key, prefix or range. The watch starts when it is first polled, and its first update arrives immediately.
     /// Every write sent after that update is delivered. The watch survives node failures, splits and merges.
+    ///
+    /// Each update has whole transactions, in version order, however the keys are partitioned. While one partition of the range
+    /// is unavailable, the events of the others therefore wait too. `WatchOptions::unordered` gives that up for the lowest delay.
     ///
     /// It ends with one of these errors:
     ///

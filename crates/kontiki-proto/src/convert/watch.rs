@@ -47,7 +47,8 @@ pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscri
     };
     let (start, end) = bounds(create)?;
     let until = if create.until_version == 0 { Version::MAX } else { Version(create.until_version) };
-    Ok(Subscription { range: space.range(&start, &end), after, until, filters: filters(create) })
+    let reports_progress = create.reports_progress;
+    Ok(Subscription { range: space.range(&start, &end), after, until, filters: filters(create), reports_progress })
 }
 
 /// Builds the request for a watch of one partition.
@@ -65,6 +66,7 @@ pub fn create(route: Route, asked: Subscription, cluster: ClusterId) -> Result<v
         with_previous,
         newest_only,
         until_version: asked.until.0,
+        reports_progress: asked.reports_progress,
         route: Some(route_to(route)),
         namespace_id: space.field(),
         ..Default::default()

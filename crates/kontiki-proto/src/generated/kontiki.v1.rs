@@ -8316,6 +8316,7 @@ pub mod watch_request {
     }
 }
 /// The keys to watch, and the starting point. Without `mark`, `after_version` or `rows_first`, only new writes are delivered.
+/// Events arrive in version order across the whole range, and all events of one version, such as a transaction's, in a single update.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateWatch {
     /// The start of the range, inclusive. If empty, the range has no lower bound.
@@ -8343,10 +8344,11 @@ pub struct CreateWatch {
     /// Adds the key's previous row to each event.
     #[prost(bool, tag = "10")]
     pub with_previous: bool,
-    /// Lets a watcher that has fallen behind skip overwritten values. The latest value is always delivered.
+    /// Lets a watcher that has fallen behind skip overwritten values. The latest value is always delivered. Only with `unordered`
+    /// does the node also save reading them.
     #[prost(bool, tag = "11")]
     pub newest_only: bool,
-    /// Delivers events in version order across the whole range, and all events of one version in a single update.
+    /// Requests the default order explicitly. Nodes up to version 0.1.12 keep that order only if this is set.
     #[prost(bool, tag = "12")]
     pub in_order: bool,
     /// The initial flow-control credit. The node sends responses while this, plus all credit added later, exceeds the total `cost`
@@ -8369,6 +8371,13 @@ pub struct CreateWatch {
     /// The id of the namespace, which a rename does not change. Set at most one of `namespace` and `namespace_id`.
     #[prost(uint32, tag = "18")]
     pub namespace_id: u32,
+    /// Delivers each partition's events without waiting for the others. Only the events of the same key are then in order, and a
+    /// transaction may be spread over several updates.
+    #[prost(bool, tag = "19")]
+    pub unordered: bool,
+    /// With a route, asks for a prompt response whenever the resume token advances, even without events.
+    #[prost(bool, tag = "20")]
+    pub reports_progress: bool,
     /// Where to resume.
     #[prost(oneof = "create_watch::From", tags = "4, 5")]
     pub from: ::core::option::Option<create_watch::From>,
@@ -8395,7 +8404,7 @@ pub struct WatchResponse {
     /// The watches to which this response applies. Watches with identical updates may share a message.
     #[prost(uint64, repeated, tag = "1")]
     pub ids: ::prost::alloc::vec::Vec<u64>,
-    /// The writes. Events for the same key arrive in order.
+    /// The writes. Even with `unordered`, events for the same key arrive in order.
     #[prost(message, repeated, tag = "2")]
     pub events: ::prost::alloc::vec::Vec<Event>,
     /// The resume token: all events up to this point have been delivered. Empty if `continues` or `failure` is set.

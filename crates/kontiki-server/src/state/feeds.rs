@@ -15,7 +15,7 @@ use kontiki_types::watch::Subscription;
 use kontiki_types::{CallError, PartitionId, Retry, Version};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 pub(crate) use self::subscriptions::SharedSubscription;
@@ -80,6 +80,8 @@ pub(crate) struct Feed {
     pub(crate) reader: MachineReader,
     pub(crate) range_epoch: u64,
     state: RwLock<State>,
+    /// Notified whenever the closed version advances.
+    advanced: Notify,
 }
 
 struct State {
@@ -110,7 +112,7 @@ impl Feed {
             subscriptions: SubscriptionIndex::default(),
             idle_since: Instant::now(),
         };
-        Self { reader, range_epoch, state: RwLock::new(state) }
+        Self { reader, range_epoch, state: RwLock::new(state), advanced: Notify::new() }
     }
 
     /// Returns the subscription for a watch, which identical watches share. The watch releases it with [`Feed::unsubscribe`].
@@ -136,6 +138,17 @@ impl Feed {
     pub(crate) fn progress_of(&self, subscription: &SharedSubscription) -> (Progress, Hits) {
         let state = self.state.read();
         (state.progress.clone(), subscription.hits())
+    }
+
+    /// Waits until the closed version is above `version`.
+    pub(crate) async fn closed_above(&self, version: Version) {
+        loop {
+            let advanced = self.advanced.notified();
+            if self.state.read().progress.closed > version {
+                return;
+            }
+            advanced.await;
+        }
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -167,6 +180,9 @@ impl Feed {
         }
         drop(state);
         woken.iter().for_each(|subscription| subscription.wake.notify_waiters());
+        if closed > before {
+            self.advanced.notify_waiters();
+        }
     }
 
     /// Ends all of the feed's watches with an error.

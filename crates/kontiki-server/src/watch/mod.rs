@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   apply ──> event buffer ──> dispatcher: one task for each watched replica. Wakes the
-//!                               │          subscriptions that have rows, and all twice a second
+//!                               │          subscriptions that have rows or report progress, and all twice a second
 //!   history ───────────────> watcher: one watch. When polled, reads the events after its position; queues nothing
 //! ```
 

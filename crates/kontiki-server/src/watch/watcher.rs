@@ -12,7 +12,7 @@ use kontiki_types::command::Route;
 use kontiki_types::watch::{Event, Frontier, Subscription};
 use kontiki_types::{CallError, Reject, Version, limits};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::dispatcher;
 use crate::state::feeds::{Feed, Progress, SharedSubscription};
@@ -25,6 +25,9 @@ const PIECES_MAX: usize = 4096;
 const PIECE_BYTES: usize = 64;
 /// A watch takes one more admission slot for every this many bytes of its resume token.
 const SLOT_BYTES: usize = 1024;
+/// The minimum interval between two reports of progress to one watch. Writes outside the watched range advance the closed version
+/// too, and may be very frequent.
+const REPORT_EVERY: Duration = Duration::from_millis(25);
 
 static NO_EVENTS: LazyLock<Arc<Vec<Event>>> = LazyLock::new(Arc::default);
 
@@ -63,6 +66,8 @@ pub(crate) fn watch(
         at,
         complete_at: None,
         ticks: None,
+        delivered: Version::ZERO,
+        report_at: asked.reports_progress.then(Instant::now),
         history_queue,
         backlog: None,
         _permit: permit,
@@ -83,6 +88,10 @@ struct Watcher {
     complete_at: Option<Instant>,
     /// The feed's tick count at the last delivery.
     ticks: Option<u64>,
+    /// The lowest version of the last delivery's position.
+    delivered: Version,
+    /// The earliest time for the next report of progress, if the watch has asked for them.
+    report_at: Option<Instant>,
     history_queue: HistoryQueue,
     /// Set while an ordered watch reads from the engine.
     backlog: Option<Arc<Backlog>>,
@@ -124,8 +133,34 @@ impl Watcher {
                     tokio::task::consume_budget().await;
                 }
                 (None, None) if self.ticks != Some(progress.ticks) => return Ok(self.deliver(NO_EVENTS.clone(), &progress)),
-                (None, None) => woken.await,
+                (None, None) => match self.report_at {
+                    None => woken.await,
+                    Some(at) if self.has_progress() && at <= Instant::now() => {
+                        self.report_at = Some(Instant::now() + REPORT_EVERY);
+                        return Ok(self.deliver(NO_EVENTS.clone(), &progress));
+                    }
+                    Some(at) => tokio::select! {
+                        biased;
+                        () = woken => {}
+                        () = Box::pin(self.report_due(at, progress.closed)) => {}
+                    },
+                },
             }
+        }
+    }
+
+    /// Returns whether the position has advanced since the last delivery.
+    fn has_progress(&self) -> bool {
+        self.at.lowest() > self.delivered
+    }
+
+    /// Waits until `at`, and until there may be progress to report. The watch has seen the feed at version `closed`.
+    async fn report_due(&self, at: Instant, closed: Version) {
+        if !self.has_progress() {
+            self.feed.closed_above(closed).await;
+        }
+        if at > Instant::now() {
+            sleep_until(at).await;
         }
     }
 
@@ -211,6 +246,7 @@ impl Watcher {
             self.complete_at = Some(at);
         }
         self.ticks = Some(progress.ticks);
+        self.delivered = self.at.lowest();
         self.this.metrics.watch.events.inc_by(events.len() as u64);
         Delivery { events, reached: self.at.clone(), complete_at: self.complete_at, made_at: Instant::now() }
     }

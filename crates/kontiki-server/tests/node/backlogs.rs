@@ -88,7 +88,7 @@ async fn next(watch: &mut Watch) -> Update {
 async fn an_ordered_watch_is_sent_each_event_once() {
     for (partitions, writes) in [(1, 600), (36, 1200)] {
         let behind = Behind::new(partitions, writes).await;
-        let (seen, snapshots) = behind.catch_up(WatchOptions::all().rows_first().in_order()).await;
+        let (seen, snapshots) = behind.catch_up(WatchOptions::all().rows_first()).await;
         assert!(seen == behind.written && snapshots == 0, "{} events and {snapshots} snapshots", seen.len());
 
         // On a busy machine a stream may be opened again, which repeats the page in flight.

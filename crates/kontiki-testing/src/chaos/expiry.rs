@@ -92,7 +92,7 @@ pub(super) async fn observe(expiry: &Arc<Mutex<Expiry>>, client: &Client, from_m
     namespaces.insert(NamespaceId::DEFAULT);
 
     for namespace in namespaces {
-        let mut watch = client.in_namespace(namespace).watch(WatchOptions::all().without_puts());
+        let mut watch = client.in_namespace(namespace).watch(WatchOptions::all().without_puts().unordered());
         match watch.next().await {
             Some(Err(error)) if namespace == NamespaceId::DEFAULT => return Err(error),
             // The service may have deleted one of its other namespaces.

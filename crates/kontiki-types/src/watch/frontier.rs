@@ -111,6 +111,15 @@ impl Frontier {
         Self::of(self.pieces(range).map(|(piece, version)| (piece, version.min(most))))
     }
 
+    /// Returns the frontier within `range` that has, for each key, the higher of its versions in `self` and in `least`.
+    pub fn at_least(&self, range: &KeyRange, least: &Self) -> Self {
+        let mut raised = Vec::new();
+        for (part, least) in least.pieces(range) {
+            raised.extend(self.pieces(&part).map(|(piece, version)| (piece, version.max(least))));
+        }
+        Self::of(raised)
+    }
+
     /// Returns whether `steps` is sorted by key, which may not hold for a frontier decoded from external bytes.
     pub(super) fn is_in_order(&self) -> bool {
         self.steps.is_sorted_by(|(one, _), (next, _)| one < next)
@@ -144,7 +153,10 @@ mod tests {
                 prop_assert_eq!(inside.as_even(), Some(Version(version)));
             }
             let capped = frontier.at_most(&whole, Version(most));
+            let upper_half = Frontier::of([(range(0, KEYS / 2), Version::ZERO), (range(KEYS / 2, KEYS), Version(most))]);
+            let raised = frontier.at_least(&whole, &upper_half);
             for (key, version) in (0..).zip(table) {
+                prop_assert_eq!(raised.at(&[key]), version.max(upper_half.at(&[key])));
                 prop_assert_eq!((frontier.at(&[key]), capped.at(&[key, 7])), (version, version.min(Version(most))));
             }
             prop_assert_eq!((Some(&frontier.lowest()), Some(&frontier.highest())), (table.iter().min(), table.iter().max()));

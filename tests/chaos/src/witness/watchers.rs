@@ -42,9 +42,9 @@ struct Watcher {
 pub(super) async fn follow(case: Arc<Case>, client: Client, number: u64, mut dice: Dice) {
     let all = WatchOptions::all().rows_first();
     let (options, copy) = match number {
-        0 => (all.with_previous(), Mirror::new(false, true)),
-        1 => (all.in_order(), Mirror::new(true, false)),
-        _ => (all, Mirror::new(false, false)),
+        0 => (all.unordered().with_previous(), Mirror::new(false, true)),
+        1 => (all, Mirror::new(true, false)),
+        _ => (all.unordered(), Mirror::new(false, false)),
     };
     let mut watcher = Watcher { case, watch: client.watch(options.clone()), client, number, options, copy };
     loop {

@@ -197,7 +197,7 @@ impl Owner<'_> {
         let Some((since, last)) = self.draw_point(WRITES_BACK_MAX).zip(self.points.last().copied()) else { return };
         let keys = self.keys(&run);
         let options = WatchOptions::range(keys.start.clone(), keys.end.clone()).after_version(since.version);
-        let options = if self.caller.chance(1, 2) { options.in_order() } else { options };
+        let options = if self.caller.chance(1, 2) { options } else { options.unordered() };
         let mut expected = self.events_after(&keys, since);
 
         let mut watch = self.caller.client.watch(options);

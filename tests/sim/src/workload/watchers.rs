@@ -134,8 +134,8 @@ impl Watcher {
         let order = dice.below(4);
         let rows_first = dice.chance(2, 3);
         let with_previous = dice.chance(1, 4);
-        let in_order = order == 0;
-        let newest_only = order == 1;
+        let in_order = order % 2 == 0;
+        let newest_only = order < 2 && dice.chance(2, 3);
         WatcherState {
             start,
             end,
@@ -242,7 +242,7 @@ impl WatcherState {
     fn options(&self) -> WatchOptions {
         let when = |is_so, options, change: fn(WatchOptions) -> WatchOptions| if is_so { change(options) } else { options };
         let options = when(self.rows_first, WatchOptions::range(self.start.clone(), self.end.clone()), WatchOptions::rows_first);
-        let options = when(self.in_order, options, WatchOptions::in_order);
+        let options = when(!self.in_order, options, WatchOptions::unordered);
         let options = when(self.newest_only, options, WatchOptions::newest_only);
         let options = when(self.with_previous, options, WatchOptions::with_previous);
         self.mark.iter().cloned().fold(options, WatchOptions::after)

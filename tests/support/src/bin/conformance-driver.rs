@@ -110,7 +110,7 @@ impl Driver {
                 return Ok(json!(transfer(&client?, &source, &target, amount).await?));
             }
             Command::Watch { prefix, mark } => {
-                let options = WatchOptions::prefix(prefix).in_order();
+                let options = WatchOptions::prefix(prefix);
                 self.watch = Some(client?.watch(if let Some(mark) = mark { options.after(mark.parse()?) } else { options }));
             }
             Command::Next => {

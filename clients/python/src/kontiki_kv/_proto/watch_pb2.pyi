@@ -22,7 +22,7 @@ class WatchRequest(_message.Message):
     def __init__(self, id: _Optional[int] = ..., create: _Optional[_Union[CreateWatch, _Mapping]] = ..., credit: _Optional[int] = ..., cancel: _Optional[_Union[CancelWatch, _Mapping]] = ..., stamp_ms: _Optional[int] = ...) -> None: ...
 
 class CreateWatch(_message.Message):
-    __slots__ = ("start", "end", "prefix", "mark", "after_version", "rows_first", "keys_only", "without_puts", "without_deletes", "with_previous", "newest_only", "in_order", "credit", "until_version", "route", "caller", "namespace", "namespace_id")
+    __slots__ = ("start", "end", "prefix", "mark", "after_version", "rows_first", "keys_only", "without_puts", "without_deletes", "with_previous", "newest_only", "in_order", "credit", "until_version", "route", "caller", "namespace", "namespace_id", "unordered", "reports_progress")
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -41,6 +41,8 @@ class CreateWatch(_message.Message):
     CALLER_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    UNORDERED_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     start: bytes
     end: bytes
     prefix: bytes
@@ -59,7 +61,9 @@ class CreateWatch(_message.Message):
     caller: bytes
     namespace: str
     namespace_id: int
-    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., mark: _Optional[bytes] = ..., after_version: _Optional[int] = ..., rows_first: bool = ..., keys_only: bool = ..., without_puts: bool = ..., without_deletes: bool = ..., with_previous: bool = ..., newest_only: bool = ..., in_order: bool = ..., credit: _Optional[int] = ..., until_version: _Optional[int] = ..., route: _Optional[_Union[_kv_pb2.Route, _Mapping]] = ..., caller: _Optional[bytes] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+    unordered: bool
+    reports_progress: bool
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., mark: _Optional[bytes] = ..., after_version: _Optional[int] = ..., rows_first: bool = ..., keys_only: bool = ..., without_puts: bool = ..., without_deletes: bool = ..., with_previous: bool = ..., newest_only: bool = ..., in_order: bool = ..., credit: _Optional[int] = ..., until_version: _Optional[int] = ..., route: _Optional[_Union[_kv_pb2.Route, _Mapping]] = ..., caller: _Optional[bytes] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ..., unordered: bool = ..., reports_progress: bool = ...) -> None: ...
 
 class CancelWatch(_message.Message):
     __slots__ = ()

@@ -14,7 +14,8 @@ pub(super) enum Start {
     Version(Version),
 }
 
-/// A builder that describes a watch. By default, the watch delivers every put and delete from now on.
+/// A builder that describes a watch. By default, the watch delivers every put and delete from now on, in version order
+/// and with whole transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "options do nothing until they are given to Client::watch"]
 pub struct WatchOptions {
@@ -22,7 +23,7 @@ pub struct WatchOptions {
     pub(super) end: Bytes,
     pub(super) from: Start,
     pub(super) rows_first: bool,
-    pub(super) in_order: bool,
+    in_order: bool,
     pub(super) may_reload: bool,
     pub(super) filters: Filters,
 }
@@ -35,7 +36,7 @@ impl WatchOptions {
             end: end.into(),
             from: Start::Now,
             rows_first: false,
-            in_order: false,
+            in_order: true,
             may_reload: false,
             filters: Filters::default(),
         }
@@ -85,9 +86,17 @@ impl WatchOptions {
     /// Delivers events in version order across the whole range, with all writes of one version in the same update. The
     /// initial snapshot is delivered in key order.
     ///
-    /// If the range spans several partitions, an event may be delayed by a second while idle partitions catch up.
+    /// This is the default, and the opposite of [`WatchOptions::unordered`].
     pub fn in_order(self) -> Self {
         Self { in_order: true, ..self }
+    }
+
+    /// Delivers each partition's events without waiting for the others, even while some are unavailable. Only the events of the
+    /// same key are then in order, and a transaction may be spread over several updates.
+    ///
+    /// Use it if the keys are independent of each other, as in a cache, or if the events only wake you up.
+    pub fn unordered(self) -> Self {
+        Self { in_order: false, ..self }
     }
 
     /// Combines `rows_first` and `in_order` for a caller that keeps a consistent copy, and does not need every event.
@@ -99,6 +108,8 @@ impl WatchOptions {
     }
 
     /// Allows a watch that is lagging to skip values that have been overwritten. The latest value is always delivered.
+    ///
+    /// An ordered watch skips only within an update. With [`WatchOptions::unordered`], the nodes do not even read those values.
     #[doc(alias = "coalesce")]
     pub fn newest_only(mut self) -> Self {
         self.filters.newest_only = true;
@@ -138,6 +149,9 @@ impl WatchOptions {
                 "until_version needs a route; leave it out, and cancel the watch when its mark reaches that version",
             ));
         }
+        if create.in_order && create.unordered {
+            return Err(contradiction("it sets both `in_order` and `unordered`"));
+        }
         let from = match &create.from {
             None => Start::Now,
             Some(create_watch::From::Mark(resume_token)) => Start::ResumeToken(Mark::from_bytes(resume_token)?),
@@ -149,21 +163,29 @@ impl WatchOptions {
             end,
             from,
             rows_first: create.rows_first,
-            in_order: create.in_order,
+            in_order: !create.unordered,
             may_reload: false,
             filters: convert::watch::filters(create),
         })
     }
 
+    /// Returns whether the events must be sorted. Those of a single key are in order anyway.
+    pub(super) fn needs_sorting(&self) -> bool {
+        self.in_order && self.end != key::successor(&self.start)
+    }
+
     /// Rejects options that contradict each other.
     pub(super) fn check(&self) -> Result<(), Reject> {
-        let Filters { without_puts, without_deletes, newest_only, .. } = self.filters;
+        let Filters { without_puts, without_deletes, .. } = self.filters;
         let wrong = [
             (without_puts && without_deletes, "it leaves out puts and deletions, and would deliver nothing"),
             (without_puts && self.rows_first, "it asks for an initial snapshot, which consists of puts, and leaves puts out"),
-            (newest_only && self.in_order, "it asks for whole versions in order, and for the newest values only"),
         ];
         let why = wrong.into_iter().find(|(is_so, _)| *is_so);
-        why.map_or(Ok(()), |(_, why)| Err(Reject::invalid(format!("the watch contradicts itself: {why}; drop one of the two"))))
+        why.map_or(Ok(()), |(_, why)| Err(contradiction(why)))
     }
+}
+
+fn contradiction(why: &str) -> Reject {
+    Reject::invalid(format!("the watch contradicts itself: {why}; drop one of the two"))
 }

@@ -5,20 +5,29 @@
 //! to the highest version that was kept, until all partitions have reached that version.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use kontiki_types::Version;
 use kontiki_types::limits::UPDATE_BYTES_MAX;
-use kontiki_types::watch::Event;
+use kontiki_types::watch::{Event, Frontier};
+use kontiki_types::{KeyRange, Version};
 use tokio::time::Instant;
 
 /// The size at which the buffer is full. Each partition may add one more page, or the events of one version.
 const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// While the buffers of one client exceed this together, each is full at the size of one update. A node runs thousands of its
+/// callers' watches through one client, and an unavailable partition holds back all of them.
+const CLIENT_HELD_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// A bounded buffer that releases events in version order.
 pub(super) struct Sorter {
     held: BTreeMap<(Version, Bytes), Event>,
     bytes: usize,
+    /// The sum of `bytes` over the client's sorters.
+    client_bytes: Arc<AtomicUsize>,
+    /// The position at which an unordered watch has left off, until `released` has passed all of it.
+    head_start: Option<Frontier>,
     /// All events up to this version have been released.
     pub(super) released: Version,
     /// The highest version that the watch requests.
@@ -31,19 +40,42 @@ pub(super) struct Sorter {
 }
 
 impl Sorter {
-    pub(super) fn new(released: Version) -> Self {
-        Self { held: BTreeMap::new(), bytes: 0, released, until: Version::MAX, pending_complete_at: None, complete_at: None }
+    /// Creates a sorter for the events after `start`.
+    pub(super) fn new(start: &Frontier, client_bytes: Arc<AtomicUsize>) -> Self {
+        Self {
+            held: BTreeMap::new(),
+            bytes: 0,
+            client_bytes,
+            head_start: start.as_even().is_none().then(|| start.clone()),
+            released: start.lowest(),
+            until: Version::MAX,
+            pending_complete_at: None,
+            complete_at: None,
+        }
     }
 
     pub(super) fn hold(&mut self, events: Vec<Event>) {
-        for event in events {
-            self.bytes += event.size_bytes();
-            self.held.insert((event.version, event.key.clone()), event);
-        }
+        let bytes: usize = events.iter().map(Event::size_bytes).sum();
+        self.bytes += bytes;
+        self.client_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.held.extend(events.into_iter().map(|event| ((event.version, event.key.clone()), event)));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.held.is_empty()
     }
 
     pub(super) fn is_full(&self) -> bool {
         self.bytes > HELD_BYTES_MAX
+            || (self.bytes > UPDATE_BYTES_MAX && self.client_bytes.load(Ordering::Relaxed) > CLIENT_HELD_BYTES_MAX)
+    }
+
+    /// Returns `position`, raised wherever the watch had a head start on it.
+    pub(super) fn with_head_start(&self, range: &KeyRange, position: Frontier) -> Frontier {
+        match &self.head_start {
+            Some(head_start) => position.at_least(range, head_start),
+            None => position,
+        }
     }
 
     pub(super) fn size_bytes(&self) -> usize {
@@ -52,7 +84,7 @@ impl Sorter {
 
     /// Returns whether it lowered `until` and dropped the events above it, which must then be requested again.
     pub(super) fn drop_newer_half(&mut self) -> bool {
-        let until = self.version_at(HELD_BYTES_MAX / 2);
+        let until = self.version_at(self.bytes.min(HELD_BYTES_MAX) / 2);
         if self.take_above(until).is_empty() {
             return false;
         }
@@ -61,9 +93,14 @@ impl Sorter {
         true
     }
 
-    /// Returns the version that all partitions must reach before the whole buffer can be released.
+    /// Returns the version that all partitions must reach before the whole buffer can be released, and the transactions
+    /// that a head start has cut are whole.
     pub(super) fn wanted(&self) -> Option<Version> {
-        if self.until < Version::MAX { Some(self.until) } else { self.held.last_key_value().map(|((version, _), _)| *version) }
+        if self.until < Version::MAX {
+            return Some(self.until);
+        }
+        let newest = self.held.last_key_value().map(|((version, _), _)| *version);
+        newest.max(self.head_start.as_ref().map(Frontier::highest))
     }
 
     /// Releases the events for one update, up to version `reached`. The events of one version are never split between updates.
@@ -81,7 +118,8 @@ impl Sorter {
             bytes += first.get().size_bytes();
             events.push(first.remove());
         }
-        self.bytes -= bytes;
+        self.shrink(bytes);
+        self.head_start.take_if(|head_start| head_start.highest() <= self.released);
         if let Some((at, _)) = self.pending_complete_at.take_if(|(_, version)| *version <= self.released) {
             self.complete_at = Some(at);
         }
@@ -100,8 +138,21 @@ impl Sorter {
 
     fn take_above(&mut self, version: Version) -> BTreeMap<(Version, Bytes), Event> {
         let above = self.held.split_off(&(Version(version.0.saturating_add(1)), Bytes::new()));
-        self.bytes -= above.values().map(Event::size_bytes).sum::<usize>();
+        self.shrink(above.values().map(Event::size_bytes).sum());
         above
+    }
+
+    fn shrink(&mut self, bytes: usize) {
+        if bytes > 0 {
+            self.bytes -= bytes;
+            self.client_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Sorter {
+    fn drop(&mut self) {
+        self.shrink(self.bytes);
     }
 }
 
@@ -119,7 +170,7 @@ mod tests {
 
     #[test]
     fn an_update_has_whole_versions_and_its_age_waits_for_what_is_held() {
-        let mut sorter = Sorter::new(Version(1));
+        let mut sorter = Sorter::new(&Frontier::even(Version(1)), Arc::default());
         let now = Instant::now();
         let large = UPDATE_BYTES_MAX;
         sorter.hold(vec![event(1, 9, 1), event(1, 5, large), event(2, 5, large), event(2, 7, 1)]);
@@ -132,11 +183,30 @@ mod tests {
 
     #[test]
     fn a_full_one_keeps_the_older_half_and_never_cuts_a_version() {
-        let mut sorter = Sorter::new(Version::ZERO);
+        let mut sorter = Sorter::new(&Frontier::default(), Arc::default());
         sorter.hold((0..20).map(|key| event(key, 50, 1 << 20)).collect());
         assert!(sorter.is_full() && !sorter.drop_newer_half(), "all are of one version");
         sorter.hold((1..=20).map(|version| event(0, version, 1 << 20)).collect());
         assert!(sorter.drop_newer_half());
         assert_eq!((sorter.until, sorter.held.len()), (Version(8), 8));
+    }
+
+    #[test]
+    fn the_sorters_of_a_client_fill_sooner_while_they_hold_too_much_together() {
+        let client_bytes = Arc::<AtomicUsize>::default();
+        let large = event(0, 1, HELD_BYTES_MAX / 2);
+        let holding = |event: &Event| {
+            let mut sorter = Sorter::new(&Frontier::default(), Arc::clone(&client_bytes));
+            sorter.hold(vec![event.clone()]);
+            sorter
+        };
+        let small = holding(&event(0, 1, 1));
+        let mut sorters: Vec<_> = (0..CLIENT_HELD_BYTES_MAX / (HELD_BYTES_MAX / 2)).map(|_| holding(&large)).collect();
+        assert!(sorters.iter().all(Sorter::is_full) && !small.is_full());
+
+        sorters[0].release(Version(1), None);
+        assert!(!sorters.iter().any(Sorter::is_full));
+        drop((small, sorters));
+        assert_eq!(client_bytes.load(Ordering::Relaxed), 0);
     }
 }

@@ -3,6 +3,7 @@
 //! **Invariant:** the position (`Frontier`) of a `Piece` advances only when its events have been delivered or buffered in the
 //! sorter. The stream from a partition can therefore be dropped at any time and reopened at that position.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +13,11 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use kontiki_types::namespace::Held;
 use kontiki_types::read::{ReadData, Scan};
-use kontiki_types::watch::{Event, Frontier, Mark, Subscription};
+use kontiki_types::watch::{Event, Filters, Frontier, Mark, Subscription};
 use kontiki_types::{CallError, ClusterId, Error, ErrorKind, KeyRange, Level, PartitionId, ReadLevel, Reject, Version, limits};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use super::demand::{Demand, REPEAT_AFTER};
 use super::options::{Start, WatchOptions};
 use super::sorter::Sorter;
 use crate::client::Client;
@@ -24,10 +26,10 @@ use crate::client::keys::user;
 use crate::endpoint::delivery::Delivery;
 use crate::router::{Extent, Failure, PartitionStream};
 
-/// The minimum interval between two updates without events.
-const EMPTY_UPDATE_EVERY: Duration = Duration::from_millis(400);
-/// The minimum interval between two rounds of advancing the clocks of idle partitions. Each advance costs a log entry.
-const ADVANCE_CLOCKS_EVERY: Duration = Duration::from_millis(400);
+/// How long the caller waits at least for an update without events.
+const EMPTY_UPDATE_AFTER: Duration = Duration::from_millis(400);
+/// The timeout for advancing a partition's clock.
+const ADVANCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay after a failed attempt to find a replica.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// A bound that no write reaches. A replica sorts the history of a subscription that has a bound.
@@ -46,6 +48,13 @@ struct Piece {
     range: KeyRange,
     reached: Frontier,
     complete_at: Option<Instant>,
+    demand: Demand,
+}
+
+impl Piece {
+    fn new(range: KeyRange, reached: Frontier, complete_at: Option<Instant>) -> Self {
+        Self { range, reached, complete_at, demand: Demand::new(Instant::now()) }
+    }
 }
 
 /// The next step of the watch.
@@ -78,9 +87,12 @@ pub(super) struct Watcher {
     sorter: Option<Sorter>,
     /// The size of the latest initial snapshot.
     snapshot_bytes: usize,
-    /// When the last update was delivered, and whether the watch had caught up by then.
-    last_update: Option<(Instant, bool)>,
-    advanced_at: Option<Instant>,
+    /// When the caller asked for the next update. If its own pauses counted, a slow caller would get only empty updates.
+    asked_at: Instant,
+    /// Whether the watch had caught up at the last update.
+    had_age: bool,
+    /// When the idle partitions were last moved past a backlog.
+    passed_backlog_at: Option<Instant>,
 }
 
 impl Watcher {
@@ -101,13 +113,15 @@ impl Watcher {
             paused: Vec::new(),
             sorter: None,
             snapshot_bytes: 0,
-            last_update: None,
-            advanced_at: None,
+            asked_at: Instant::now(),
+            had_age: false,
+            passed_backlog_at: None,
         }
     }
 
     /// Waits for the next update.
     pub(super) async fn next(&mut self) -> Result<RawUpdate, Error> {
+        self.asked_at = Instant::now();
         loop {
             let step = match self.phase.clone() {
                 Phase::Begin => {
@@ -179,11 +193,6 @@ impl Watcher {
         if rows_from.as_ref().is_some_and(|from| !self.range.contains(from)) {
             return Err(Reject::invalid("the mark is from a watch of other keys; watch the same ones, or start a new watch"));
         }
-        if self.options.in_order && frontier.as_even().is_none() {
-            return Err(Reject::invalid(
-                "the mark is from a watch that was not in order; leave `in_order` out, or start a new watch",
-            ));
-        }
         self.start_at(frontier, rows_from.map_or(Phase::Events, |from| Phase::Rows(from, false)));
         Ok(())
     }
@@ -215,8 +224,9 @@ impl Watcher {
     }
 
     fn start_at(&mut self, reached: Frontier, phase: Phase) {
-        self.sorter = self.options.in_order.then(|| Sorter::new(reached.lowest()));
-        self.pieces = vec![Piece { range: self.range.clone(), reached, complete_at: None }];
+        let client_bytes = &self.client.shared.held_event_bytes;
+        self.sorter = self.options.needs_sorting().then(|| Sorter::new(&reached, Arc::clone(client_bytes)));
+        self.pieces = vec![Piece::new(self.range.clone(), reached, None)];
         self.close_streams();
         self.snapshot_bytes = 0;
         self.phase = phase;
@@ -248,14 +258,18 @@ impl Watcher {
 
     /// Processes one batch of events from a partition, and returns an update for the caller if one is due.
     async fn events(&mut self) -> Result<Option<RawUpdate>, CallError> {
-        if let Some(update) = self.release() {
+        if let Some(update) = self.release(Vec::new()) {
             return Ok(Some(update));
         }
         self.resume_streams();
         if self.streams.is_empty() {
             self.open_streams();
         }
-        let Some((at, partition_stream, followed)) = self.streams.next().await else { return Ok(None) };
+        let next = match self.demand_progress() {
+            None => self.streams.next().await,
+            Some(due_at) => timeout_at(due_at, self.streams.next()).await.ok().flatten(),
+        };
+        let Some((at, partition_stream, followed)) = next else { return Ok(None) };
         let (partition, delivery) = match followed {
             Ok(delivered) => delivered,
             Err(failure) => {
@@ -268,7 +282,9 @@ impl Watcher {
             self.client.router().named(last.version);
             self.client.observe(partition, last.version);
         }
+        let partitions = self.pieces.len();
         let piece = &mut self.pieces[at];
+        let has_advanced = piece.reached != reached;
         piece.reached = reached;
         piece.complete_at = piece.complete_at.max(complete_at);
         let events = Arc::unwrap_or_clone(events);
@@ -277,8 +293,18 @@ impl Watcher {
             return Ok(self.deliver_if_due(events));
         };
 
+        // A single partition's events need no buffer if they are whole versions in order, as they are outside of a backlog.
+        let are_sorted = || piece.reached.as_even().is_some() && events.is_sorted_by_key(|event| event.version);
+        if partitions == 1 && sorter.is_empty() && are_sorted() {
+            self.follow(at, partition_stream);
+            return Ok(self.release(events));
+        }
+
         let is_in_key_order = piece.reached.highest().0 - piece.reached.lowest().0 > 1;
         sorter.hold(events);
+        if has_advanced {
+            piece.demand.note_progress(piece.reached.highest(), sorter.wanted().unwrap_or_default(), partitions, Instant::now());
+        }
         self.paused.push((at, partition_stream));
         if is_in_key_order {
             self.bound_sorter();
@@ -296,7 +322,7 @@ impl Watcher {
             }
         } else if sorter.drop_newer_half() {
             for piece in &mut self.pieces {
-                piece.reached = piece.reached.at_most(&piece.range, sorter.until);
+                piece.reached = sorter.with_head_start(&piece.range, piece.reached.at_most(&piece.range, sorter.until));
                 piece.complete_at = None;
             }
             self.close_streams();
@@ -321,40 +347,45 @@ impl Watcher {
         self.paused.clear();
     }
 
-    /// For `in_order`: delivers the events up to the version that all partitions have reached, and advances the clocks of
-    /// partitions that are holding events back.
-    fn release(&mut self) -> Option<RawUpdate> {
+    /// For an ordered watch: delivers the events up to the version that all partitions have reached. `unbuffered` are those that
+    /// have bypassed the empty sorter.
+    fn release(&mut self, unbuffered: Vec<Event>) -> Option<RawUpdate> {
         let sorter = self.sorter.as_mut()?;
         let reached = self.pieces.iter().map(|piece| piece.reached.lowest()).min()?;
-        let events = sorter.release(reached, complete_at(&self.pieces));
+        let released = sorter.release(reached, complete_at(&self.pieces));
         if sorter.released >= sorter.until {
             sorter.until = Version::MAX;
             self.close_streams();
         }
-        self.advance_clocks();
-        self.deliver_if_due(events)
+        let events = if released.is_empty() { unbuffered } else { released };
+        self.deliver_if_due(if self.options.filters.newest_only { without_overwritten(events) } else { events })
     }
 
-    fn advance_clocks(&mut self) {
-        let is_due = self.pieces.len() > 1 && self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_CLOCKS_EVERY);
-        let Some(sorter) = self.sorter.as_ref().filter(|_| is_due) else { return };
-        let Some(wanted) = sorter.wanted() else { return };
-        self.advanced_at = Some(Instant::now());
+    /// Advances the clocks of the partitions that hold events back, as far as they are due. Returns when the next one is due.
+    fn demand_progress(&mut self) -> Option<Instant> {
+        let sorter = self.sorter.as_ref().filter(|_| self.pieces.len() > 1)?;
+        let wanted = sorter.wanted()?;
+        let is_behind = |piece: &Piece| piece.reached.highest() < wanted;
+        let now = Instant::now();
 
-        // If a call fails, the watch's reported `age` grows, and the next round retries.
-        let client = self.client.with_timeout(ADVANCE_CLOCKS_EVERY * 5);
-        for piece in self.pieces.iter().filter(|piece| piece.reached.highest() < wanted) {
-            let client = client.clone();
-            let key = piece.range.start.clone();
-            tokio::spawn(async move { client.router().advance_at(&key, wanted, client.call()).await.is_ok() });
+        // If a call fails, the watch's reported `age` grows, and the demand is repeated.
+        for piece in self.pieces.iter_mut().filter(|piece| is_behind(piece)) {
+            if piece.demand.take(wanted, now) {
+                let client = self.client.with_timeout(ADVANCE_TIMEOUT);
+                let key = piece.range.start.clone();
+                tokio::spawn(async move { client.router().advance_at(&key, wanted, client.call()).await.is_ok() });
+            }
         }
-        if sorter.is_full() {
-            // Move idle partitions past the whole backlog. Otherwise each round would release only one buffer of it.
+        if sorter.is_full() && self.passed_backlog_at.is_none_or(|at| now - at >= REPEAT_AFTER) {
+            // Move idle partitions past the whole backlog. Otherwise each demand would release only one buffer of it.
+            self.passed_backlog_at = Some(now);
+            let client = self.client.with_timeout(ADVANCE_TIMEOUT);
             let range = self.range.clone();
             tokio::spawn(
                 async move { client.router().common_version(&range, &ReadLevel::Linearizable, client.call()).await.is_ok() },
             );
         }
+        self.pieces.iter().filter(|piece| is_behind(piece)).map(|piece| piece.demand.due_at).min()
     }
 
     /// Divides the range along the partition boundaries, and opens a stream for each piece.
@@ -363,14 +394,18 @@ impl Watcher {
         let complete_at = complete_at(&self.pieces);
         let ranges = self.client.map().cut(&self.range).unwrap_or_else(|| vec![(0, self.range.clone())]);
         self.pieces =
-            ranges.into_iter().map(|(_, range)| Piece { reached: frontier.within(&range), range, complete_at }).collect();
+            ranges.into_iter().map(|(_, range)| Piece::new(range.clone(), frontier.within(&range), complete_at)).collect();
 
-        let wants_order = self.options.in_order && !self.options.may_reload;
+        let is_ordered = self.sorter.is_some();
+        let reports_progress = is_ordered && self.pieces.len() > 1;
+        // An update may end at any version, so an ordered watch needs the values that a replica would skip.
+        let filters = Filters { newest_only: self.options.filters.newest_only && !is_ordered, ..self.options.filters };
+        let wants_order = is_ordered && !self.options.may_reload;
         let until = if wants_order { self.until().min(IN_ORDER_UNTIL) } else { Version::MAX };
         self.close_streams();
         for at in 0..self.pieces.len() {
             let Piece { range, reached, .. } = &self.pieces[at];
-            let asked = Subscription { range: range.clone(), after: reached.clone(), until, filters: self.options.filters };
+            let asked = Subscription { range: range.clone(), after: reached.clone(), until, filters, reports_progress };
             self.follow(at, Box::new(PartitionStream::new(asked)));
         }
     }
@@ -408,16 +443,20 @@ impl Watcher {
     }
 
     fn deliver_if_due(&mut self, events: Vec<Event>) -> Option<RawUpdate> {
-        let is_news =
-            |(at, had_age): (Instant, bool)| at.elapsed() >= EMPTY_UPDATE_EVERY || (!had_age && self.complete_at().is_some());
-        (!events.is_empty() || self.last_update.is_none_or(is_news)).then(|| self.deliver(events, false))
+        let is_due = !events.is_empty()
+            || self.asked_at.elapsed() >= EMPTY_UPDATE_AFTER
+            || (!self.had_age && self.complete_at().is_some());
+        is_due.then(|| self.deliver(events, false))
     }
 
     fn deliver(&mut self, events: Vec<Event>, restarts: bool) -> RawUpdate {
-        let frontier = self.sorter.as_ref().map_or_else(|| self.frontier(), |sorter| Frontier::even(sorter.released));
+        let frontier = match &self.sorter {
+            Some(sorter) => sorter.with_head_start(&self.range, Frontier::even(sorter.released)),
+            None => self.frontier(),
+        };
         let rows_from = if let Phase::Rows(from, _) = &self.phase { Some(from.clone()) } else { None };
         let complete_at = self.complete_at();
-        self.last_update = Some((Instant::now(), complete_at.is_some()));
+        self.had_age = complete_at.is_some();
         let resume_token = Mark::new(self.cluster, frontier, rows_from).of_namespace(self.client.namespace);
         RawUpdate { events, resume_token, complete_at, restarts }
     }
@@ -426,6 +465,15 @@ impl Watcher {
 /// Returns an instant such that all partitions have delivered every write acknowledged before it.
 fn complete_at(pieces: &[Piece]) -> Option<Instant> {
     pieces.iter().map(|piece| piece.complete_at).min().flatten()
+}
+
+/// Keeps the last event of each key.
+fn without_overwritten(mut events: Vec<Event>) -> Vec<Event> {
+    let mut later = BTreeSet::new();
+    events.reverse();
+    events.retain(|event| later.insert(event.key.clone()));
+    events.reverse();
+    events
 }
 
 /// Returns whether an error is transient, so that the watch continues.

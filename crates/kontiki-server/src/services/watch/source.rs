@@ -21,9 +21,6 @@ use crate::watch::HistoryQueue;
 
 /// The timeout for starting a watch at a replica.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of admission slots that an ordered watch takes from the limit on watches without a route. It takes so many because
-/// it may buffer 16 MiB.
-const ORDERED_SLOTS: usize = 256;
 /// A watch without a route takes one more admission slot for every this many bytes of its resume token.
 const SLOT_BYTES: usize = 16 * 1024;
 
@@ -83,8 +80,7 @@ impl Sources {
         let options = WatchOptions::from_request(create)?;
         let token_bytes =
             if let Some(v1::create_watch::From::Mark(resume_token)) = &create.from { resume_token.len() } else { 0 };
-        let permit =
-            local.this().feeds.admit_unrouted(token_bytes / SLOT_BYTES + if create.in_order { ORDERED_SLOTS } else { 1 })?;
+        let permit = local.this().feeds.admit_unrouted(1 + token_bytes / SLOT_BYTES)?;
         let to_update = move |Update { events, mark: resume_token, age, restarts, .. }| {
             let _held = &permit;
             let complete_at = age.and_then(|age| Instant::now().checked_sub(age));

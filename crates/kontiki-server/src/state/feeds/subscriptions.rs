@@ -154,7 +154,13 @@ mod tests {
         let mut subscriptions = SubscriptionIndex::default();
         let mut added = Vec::new();
         for range in ranges {
-            let asked = Subscription { range, after: Frontier::default(), until: Version::MAX, filters: Filters::default() };
+            let asked = Subscription {
+                range,
+                after: Frontier::default(),
+                until: Version::MAX,
+                filters: Filters::default(),
+                reports_progress: false,
+            };
             added.extend([subscriptions.add(&asked, Version::ZERO), subscriptions.add(&asked, Version::ZERO)]);
         }
         while let Some(subscription) = added.pop() {
