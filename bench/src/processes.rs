@@ -132,8 +132,11 @@ impl Servers {
         let settings = &self.settings;
         let addr = settings.members.addr(node).ok_or_else(|| Failure::new(format!("node {node} is no member")))?;
         let members = settings.members.as_argument();
-        let partitions = settings.partitions.to_string();
-        let place = ["--node-id", &node.to_string(), "--members", &members, "--partitions", &partitions].map(str::to_owned);
+        let mut place = ["--node-id", &node.to_string(), "--members", &members].map(str::to_owned).to_vec();
+        // One partition is the default, which `--boundaries` among the flags may replace.
+        if settings.partitions != 1 {
+            place.extend(["--partitions".to_owned(), settings.partitions.to_string()]);
+        }
         self.children.spawn(node, &mut command(settings, node, addr, &place), settings.log_path(node))
     }
 

@@ -4,6 +4,7 @@
 //! ```text
 //!   events, leases   the parts of the benchmark: the same code measures both systems
 //!   front            the part in which the same etcd client calls both
+//!   order            the part that compares ordered and unordered watches over many partitions, without etcd
 //!   audience         watchers, and the events that they have received
 //!   writers          callers that put, as fast as they can or at a fixed rate
 //!   store            a cluster of either system, and connections (links) to it
@@ -14,6 +15,7 @@ mod audience;
 mod events;
 mod front;
 mod leases;
+mod order;
 mod score;
 mod store;
 #[cfg(test)]
@@ -49,7 +51,7 @@ pub struct Plan {
     /// Number of connections for watchers; they are measured with one watcher each, and then with ten
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(2..=250))]
     pub connections: u32,
-    /// lag: puts a second
+    /// lag and order: puts a second
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: u32,
     /// leases: how many
@@ -85,6 +87,8 @@ pub enum Part {
     Leases,
     /// Kontiki's etcd-compatible API: puts, range reads and event delay, measured with the same client as etcd
     Etcd,
+    /// An ordered and an unordered watch over 64 partitions: the delay of events, the put throughput and the log entries
+    Order,
 }
 
 impl Part {
@@ -96,6 +100,7 @@ impl Part {
             Self::Lock => "lock",
             Self::Leases => "leases",
             Self::Etcd => "etcd",
+            Self::Order => "order",
         }
     }
 }
@@ -144,7 +149,7 @@ impl Run<'_> {
         let mut theirs = Vec::new();
         for _ in 0..rounds {
             ours.push(self.turn(part, None).await?);
-            if let Some(etcd) = &self.etcd {
+            if let Some(etcd) = self.etcd.as_ref().filter(|_| part != Part::Order) {
                 theirs.push(self.turn(part, Some(etcd)).await?);
             }
         }
@@ -154,7 +159,8 @@ impl Run<'_> {
     async fn turn(&self, part: Part, etcd: Option<&Etcd>) -> Result<Vec<Sample>, Failure> {
         let plan = self.plan;
         let measured = async {
-            let store = &mut Store::start(&self.server, etcd, &self.directory, part == Part::Etcd).await?;
+            let flags = if part == Part::Order { order::flags() } else { Vec::new() };
+            let store = &mut Store::start(&self.server, etcd, &self.directory, part == Part::Etcd, flags).await?;
             match part {
                 Part::Events => events::throughput(plan, store).await,
                 Part::Lag => events::lag(plan, store).await,
@@ -162,6 +168,7 @@ impl Run<'_> {
                 Part::Lock => leases::lock(plan, store).await,
                 Part::Leases => leases::many(plan, store).await,
                 Part::Etcd => front::measure(plan, store).await,
+                Part::Order => order::measure(plan, store).await,
             }
         };
 

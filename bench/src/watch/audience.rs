@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hdrhistogram::Histogram;
-use kontiki_client::{Update, WatchOptions};
+use kontiki_client::{Client, Update, WatchOptions};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -26,16 +26,19 @@ pub(super) fn end_of(prefix: &str) -> Bytes {
     [prefix.as_bytes(), &[u8::MAX]].concat().into()
 }
 
+/// Starts a watch of Kontiki, and returns once it has caught up.
+async fn feed(client: &Client, options: WatchOptions) -> Outcome<Feed> {
+    let mut watch = client.watch(options);
+    while watch.next().await.ok_or("a watch has ended")??.age.is_none() {}
+    let stamps = |update: Update| update.events.iter().filter_map(|it| it.value.as_deref()).map(stamp_of).collect();
+    Ok(watch.map_ok(stamps).err_into().boxed())
+}
+
 /// Starts a watch of each prefix, and returns once the servers have registered all of them.
 async fn feeds(link: &Link, prefixes: Vec<String>) -> Outcome<Vec<Feed>> {
     match link {
         Link::Kontiki(client) => {
-            let begin = async |prefix: String| {
-                let mut watch = client.watch(WatchOptions::prefix(prefix));
-                while watch.next().await.ok_or("a watch has ended")??.age.is_none() {}
-                let stamps = |update: Update| update.events.iter().filter_map(|it| it.value.as_deref()).map(stamp_of).collect();
-                Outcome::Ok(watch.map_ok(stamps).err_into().boxed())
-            };
+            let begin = |prefix: String| feed(client, WatchOptions::prefix(prefix));
             futures::future::try_join_all(prefixes.into_iter().map(begin)).await
         }
         Link::Etcd(channel) => {
@@ -112,10 +115,20 @@ impl Audience {
     /// Starts `each` watchers on every client or channel in `links`. `prefix` maps a watcher's index to the prefix that it
     /// watches.
     pub(super) async fn gather(links: &[Link], each: u64, prefix: impl Fn(u64) -> String, times_lag: bool) -> Outcome<Self> {
+        let begin = |(at, link)| feeds(link, (at * each..(at + 1) * each).map(&prefix).collect());
+        Self::read(futures::future::try_join_all((0..).zip(links).map(begin)).await?, times_lag)
+    }
+
+    /// Starts a single watcher of Kontiki, whose delays are recorded.
+    pub(super) async fn one(link: &Link, options: WatchOptions) -> Outcome<Self> {
+        let Link::Kontiki(client) = link else { return Err("only Kontiki's watches have these options".into()) };
+        Self::read(vec![vec![feed(client, options).await?]], true)
+    }
+
+    fn read(feeds_by_link: Vec<Vec<Feed>>, times_lag: bool) -> Outcome<Self> {
         let mut readers = JoinSet::new();
         let mut all = Vec::new();
-        let begin = |(at, link)| feeds(link, (at * each..(at + 1) * each).map(&prefix).collect());
-        for feeds in futures::future::try_join_all((0..).zip(links).map(begin)).await? {
+        for feeds in feeds_by_link {
             let heard = Arc::new(Mutex::new(Heard::new()?));
             for mut feed in feeds {
                 let heard = Arc::clone(&heard);
@@ -129,6 +142,10 @@ impl Audience {
             all.push(heard);
         }
         Ok(Self { readers, heard: all })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.heard.is_empty()
     }
 
     /// Returns the statistics since the last call, or an error if a watch has failed.

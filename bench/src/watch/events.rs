@@ -25,10 +25,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
 
 /// The results of one benchmark configuration.
-struct Cell {
+pub(super) struct Cell {
     watchers: String,
-    heard: Heard,
-    puts_per_second: f64,
+    pub(super) heard: Heard,
+    pub(super) puts_per_second: f64,
     events_per_second: f64,
     cpu: Duration,
 }
@@ -53,7 +53,19 @@ async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, shares
 
     let listening = store.links(links as usize, At::All).await?;
     let rows = Rows { letter, shares, value_bytes: VALUE_BYTES };
-    let mut audience = Audience::gather(&listening, each, |number| rows.share(number), times_lag).await?;
+    let audience = Audience::gather(&listening, each, |number| rows.share(number), times_lag).await?;
+    write_to(plan, store, audience, watchers, rows, rate).await
+}
+
+/// Writes `rows` during one measurement window, while `audience` watches. `watchers` describes it in words.
+pub(super) async fn write_to(
+    plan: &Plan,
+    store: &mut Store,
+    mut audience: Audience,
+    watchers: String,
+    rows: Rows,
+    rate: Option<u32>,
+) -> Outcome<Cell> {
     let mut writers = Writers::start(&store.for_callers().await?, rows, rate);
     sleep(plan.window() / 4).await;
     audience.take()?;
@@ -65,7 +77,7 @@ async fn cell(plan: &Plan, store: &mut Store, Load { letter, links, each, shares
 
     // On a busy machine, a short measurement window may see no put or event, so extend the window until they occur.
     let mut heard = audience.take()?;
-    while writers.done()? == puts || (links > 0 && heard.events == 0) {
+    while writers.done()? == puts || (!audience.is_empty() && heard.events == 0) {
         if began.elapsed() > plan.window() + HEARD_WITHIN {
             return Err(format!("no put or no event with {watchers} within {HEARD_WITHIN:?}").into());
         }

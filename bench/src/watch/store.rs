@@ -1,5 +1,5 @@
-//! Starts a Kontiki or etcd cluster, and opens clients to it. Kontiki has one partition, and is called through its client library
-//! or through its etcd-compatible API.
+//! Starts a Kontiki or etcd cluster, and opens clients to it. Kontiki has one partition by default, and is called through its
+//! client library or through its etcd-compatible API.
 
 use std::path::Path;
 
@@ -56,7 +56,14 @@ pub(super) struct Store {
 
 impl Store {
     /// Starts etcd if it is given, and otherwise Kontiki. With `use_front`, clients connect to Kontiki's etcd-compatible API.
-    pub(super) async fn start(server: &Path, etcd: Option<&Etcd>, directory: &Path, use_front: bool) -> Outcome<Self> {
+    /// Otherwise its servers get `flags`.
+    pub(super) async fn start(
+        server: &Path,
+        etcd: Option<&Etcd>,
+        directory: &Path,
+        use_front: bool,
+        flags: Vec<String>,
+    ) -> Outcome<Self> {
         let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(directory)?;
         if let Some(etcd) = etcd {
             let mut nodes = etcd.start(directory.path())?;
@@ -72,7 +79,7 @@ impl Store {
             members,
             partitions: 1,
             http: None,
-            flags: vec![],
+            flags,
         };
 
         let mut servers = Servers::start(settings, &[])?;
@@ -116,6 +123,13 @@ impl Store {
     /// Opens the clients or channels that many callers share.
     pub(super) async fn for_callers(&mut self) -> Outcome<Vec<Link>> {
         self.links(if matches!(self.nodes, Nodes::Kontiki(_)) { 1 } else { ETCD_CONNECTIONS }, At::Leader).await
+    }
+
+    /// Returns how many log entries the first node of a Kontiki cluster has applied, over all partitions.
+    pub(super) async fn log_entries(&mut self) -> Outcome<u64> {
+        let Nodes::Kontiki(servers) = &mut self.nodes else { return Err("only Kontiki's log entries are counted".into()) };
+        let (_, status) = connect(servers).await?.status().await?.into_iter().next().ok_or("the cluster has no node")?;
+        Ok(status?.partitions.iter().map(|replica| replica.applied_index).sum())
     }
 
     pub(super) fn pids(&self) -> Vec<u32> {

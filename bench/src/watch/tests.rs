@@ -14,7 +14,7 @@ async fn every_part_gives_its_figures() {
     let (figures, ended) = run.measure().await;
     ended.expect("no part fails");
     let counts = Part::value_variants().iter().map(|part| figures.iter().filter(|it| it.experiment == part.name()).count());
-    assert_eq!(counts.collect::<Vec<_>>(), [5, 6, 1, 1, 3, 6]);
+    assert_eq!(counts.collect::<Vec<_>>(), [5, 6, 1, 1, 3, 6, 16]);
 
     // CPU time is counted in ticks, so such a short run may measure none.
     let mut counted = figures.iter().filter(|it| !it.name.starts_with("processor time"));
