@@ -89,7 +89,7 @@ pub(super) async fn adopt_delayed(context: &Context<'_>) -> Error {
 
 async fn follow(context: &Context<'_>) -> Result<Infallible, Error> {
     // Unordered: the events only cause a scan.
-    let pushes = WatchOptions::prefix(context.keys.old_delayed()).keys_only().without_deletes().newest_only();
+    let pushes = WatchOptions::prefix(context.keys.old_delayed()).keys_only().without_deletes().newest_only().unordered();
     let mut pushes = context.client.watch(pushes);
     next_update(&mut pushes).await?;
     loop {

@@ -128,7 +128,7 @@ impl<'a> Dispatcher<'a> {
     fn new(context: &'a Context<'a>, concurrency: usize) -> Self {
         let Context { client, keys, .. } = *context;
         // Unordered: the events only wake lanes.
-        let changes = client.watch(WatchOptions::prefix(keys.jobs()).keys_only().without_deletes().newest_only());
+        let changes = client.watch(WatchOptions::prefix(keys.jobs()).keys_only().without_deletes().newest_only().unordered());
         Self {
             context,
             lanes: Lanes::new(concurrency),
