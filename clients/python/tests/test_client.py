@@ -477,6 +477,13 @@ def test_put_keeps_or_replaces_the_expiry(db):
     assert [row.key for row in db.scan()] == [b"replaced"] and lease.in_doubt
 
 
+def test_touch_replaces_the_expiry_and_creates_no_key(db):
+    with db.lease("k", ttl=HOUR) as lease:
+        db.put("k", "v", lease=lease)
+        assert db.touch("k", HOUR) and not db.touch("absent", HOUR)
+    assert [(row.key, row.value) for row in db.scan()] == [(b"k", b"v")]
+
+
 def test_lease_reports_its_loss(db, kontiki_node, kontiki_namespace):
     with db.lease("k", ttl=HOUR) as lease:
         assert not lease.wait_lost(0.05) and not lease.has_ended

@@ -85,6 +85,7 @@ impl Judge {
                 | Op::Append { .. }
                 | Op::Grant { .. }
                 | Op::End { .. }
+                | Op::Touch { .. }
                 | Op::Add { .. }
                 | Op::PutKeepingTtl { .. } => unreachable!("never drawn"),
             });

@@ -86,6 +86,8 @@ impl Level {
     pub const LOGINS: Self = Self(16);
     /// Higher limits on the operations and conditions of one write, and `Command::Raised`.
     pub const WRITE_LIMITS: Self = Self(17);
+    /// The operation that gives a key a new TTL without its value.
+    pub const TOUCH: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 }

@@ -100,6 +100,13 @@ pub enum Op<B> {
         /// The value.
         value: B,
     },
+    /// Writes a key's value again with a new TTL. An absent key stays absent. The result is the same as a put's.
+    Touch {
+        /// The key.
+        key: B,
+        /// The new TTL.
+        ttl_ms: u64,
+    },
 }
 
 /// A precondition of a write.
@@ -184,6 +191,7 @@ impl<B> Op<B> {
             Self::Put { .. } | Self::Delete { .. } | Self::DeleteRange { .. } => Level::FIRST,
             Self::PutFor { .. } | Self::Append { .. } | Self::Grant { .. } | Self::End { .. } => Level::LEASES,
             Self::Add { .. } | Self::PutKeepingTtl { .. } => Level::COUNTERS,
+            Self::Touch { .. } => Level::TOUCH,
         }
     }
 
@@ -200,6 +208,7 @@ impl<B> Op<B> {
             }
             Self::Grant { lease, at, ttl_ms } => Op::Grant { lease: *lease, at: convert(at), ttl_ms: *ttl_ms },
             Self::End { lease, at } => Op::End { lease: *lease, at: convert(at) },
+            Self::Touch { key, ttl_ms } => Op::Touch { key: convert(key), ttl_ms: *ttl_ms },
             Self::Add { key, increment } => Op::Add { key: convert(key), increment: increment.clone() },
             Self::PutKeepingTtl { key, value } => Op::PutKeepingTtl { key: convert(key), value: convert(value) },
         }
@@ -217,7 +226,7 @@ impl<B> Op<B> {
     /// Returns whether the operation sets an expiry time, and so needs a lease clock timestamp.
     pub fn needs_time(&self) -> bool {
         match self {
-            Self::Grant { .. } => true,
+            Self::Grant { .. } | Self::Touch { .. } => true,
             Self::Add { increment, .. } => increment.ttl_ms.is_some(),
             _ => matches!(self.life(), Some(Life::Ms(_))),
         }
@@ -267,6 +276,7 @@ impl<B: AsRef<[u8]>> Op<B> {
             | Self::Delete { key }
             | Self::DeleteRange { start: key, .. }
             | Self::PutFor { key, .. }
+            | Self::Touch { key, .. }
             | Self::Add { key, .. }
             | Self::PutKeepingTtl { key, .. }
             | Self::Append { slot: key, .. }
@@ -294,7 +304,9 @@ impl<B: AsRef<[u8]>> Op<B> {
         match self {
             Self::Add { key, .. } => key.as_ref().len() + counter::TEXT_BYTES_MAX,
             Self::Put { key, value } | Self::PutKeepingTtl { key, value } => key.as_ref().len() + value.as_ref().len(),
-            Self::Delete { key } | Self::Grant { at: key, .. } | Self::End { at: key, .. } => key.as_ref().len(),
+            Self::Delete { key } | Self::Touch { key, .. } | Self::Grant { at: key, .. } | Self::End { at: key, .. } => {
+                key.as_ref().len()
+            }
             Self::PutFor { key, value, .. } | Self::Append { slot: key, value, .. } => {
                 key.as_ref().len() + value.as_ref().len() + self.life().and_then(Life::at).map_or(0, |at| at.as_ref().len())
             }

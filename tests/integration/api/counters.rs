@@ -157,6 +157,41 @@ fn a_ttl_starts_at_creation_and_a_lease_is_kept() {
 }
 
 #[test]
+fn a_touch_replaces_the_expiry_and_revives_nothing() {
+    Cluster::builder().boundaries(["m"]).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let lease = client.lease("a", 60 * SECOND).await?;
+        client.write(WriteBatch::new().put_with(&lease, "a", "1").put_for(2 * SECOND, "z", "2")).await?;
+        let seen = client.transact(async |tx| {
+            tx.also(WriteBatch::new().touch("a", 6 * SECOND).touch("z", 6 * SECOND).touch("absent", SECOND));
+            Ok([tx.get("z").await?, tx.get("absent").await?].map(|row| row.map(|row| row.value)))
+        });
+        assert_eq!(seen.await?, [Some("2".into()), None]);
+        lease.end().await?;
+
+        sleep(4 * SECOND).await;
+        assert!(client.touch("z", 6 * SECOND).await? && client.get("a").await?.is_some());
+        sleep(4 * SECOND).await;
+        assert_eq!((client.touch("a", SECOND).await?, client.get("a").await?), (false, None));
+        assert_eq!(client.get("z").await?.map(|row| row.value), Some("2".into()));
+
+        refused(client.touch("z", Duration::ZERO).await, ErrorKind::Invalid, "*the TTL is 0 ms*");
+        client.put("large", vec![0; kontiki::limits::VALUE_BYTES_MAX]).await?;
+        let many = (0..5).fold(WriteBatch::new(), |batch, _| batch.touch("large", SECOND));
+        refused(client.write(many).await, ErrorKind::Invalid, "*values that a write touches*");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_cluster_below_level_18_refuses_a_touch() {
+    Cluster::builder().nodes(1).options(|options| options.level_max = Level::WRITE_LIMITS).run(|cluster| async move {
+        refused(cluster.client().await?.touch("a", SECOND).await, ErrorKind::Unavailable, "*need cluster level 18*");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_cluster_below_level_12_refuses_the_client() {
     Cluster::builder().options(|options| options.level_max = Level::CATCH_UP).run(|cluster| async move {
         let client = cluster.client().await?;

@@ -64,6 +64,11 @@ class Batch:
         self._request.ops.append(set_put(kv_pb2.Op(), key, value, ttl, lease, keep_ttl))
         return self
 
+    def touch(self, key: Data, ttl: float) -> "Batch":
+        """Gives a key a new TTL, as `Client.touch` does. An absent key stays absent."""
+        self._request.ops.add(touch=kv_pb2.TouchOp(key=encode(key), ttl_ms=milliseconds("ttl", ttl)))
+        return self
+
     def delete(self, key: Data) -> "Batch":
         """Deletes a key."""
         self._request.ops.add(delete=kv_pb2.DeleteOp(key=encode(key)))

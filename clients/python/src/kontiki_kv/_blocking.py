@@ -177,6 +177,7 @@ class Client:
     put = _blocking(aio.Client.put)
     delete = _blocking(aio.Client.delete)
     add = _blocking(aio.Client.add)
+    touch = _blocking(aio.Client.touch)
     write = _blocking(aio.Client.write)
     delete_prefix = _blocking(aio.Client.delete_prefix)
     delete_range = _blocking(aio.Client.delete_range)

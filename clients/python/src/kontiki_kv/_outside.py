@@ -26,7 +26,7 @@ _MOVES_MAX = 8
 def _span(op: kv_pb2.Op) -> Span | None:
     if op.HasField("delete_range"):
         return op.delete_range.start, op.delete_range.end
-    key = op.put.key or op.put_for.key or op.put_keeping_ttl.key or op.add.key or op.delete.key
+    key = op.put.key or op.put_for.key or op.put_keeping_ttl.key or op.add.key or op.touch.key or op.delete.key
     return (key, key + b"\0") if key else None
 
 

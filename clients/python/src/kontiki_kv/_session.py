@@ -44,6 +44,7 @@ def _anchor(request: kv_pb2.WriteRequest) -> bytes:
         or op.put_for.key
         or op.put_keeping_ttl.key
         or op.add.key
+        or op.touch.key
         or op.delete.key
         or op.delete_range.start
         or op.append.prefix

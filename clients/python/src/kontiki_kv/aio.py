@@ -7,7 +7,7 @@ from typing import ClassVar, TypeVar
 
 from ._batch import Batch, set_put
 from ._connection import GET, NAMESPACES, Connection
-from ._errors import InvalidError
+from ._errors import ConditionFailedError, InvalidError
 from ._lease import Lease, LeaseState
 from ._lock import Lock
 from ._proto import kv_pb2, namespace_pb2, watch_pb2
@@ -145,6 +145,14 @@ class Client:
         """
         ops = Batch().add(key, delta, min=min, max=max, ttl=ttl)._request.ops
         return (await self._scope.apply(*ops)).results[0].add.value
+
+    async def touch(self, key: Data, ttl: float) -> bool:
+        """Lets a key expire `ttl` seconds from now, and returns whether it exists. An absent key stays absent."""
+        try:
+            await self.write(Batch().if_exists(key).touch(key, ttl))
+        except ConditionFailedError:
+            return False
+        return True
 
     async def write(self, batch: Batch) -> Written:
         """Applies a batch atomically, or raises `ConditionFailedError`."""

@@ -107,6 +107,12 @@ impl WriteBatch {
         self.op(Op::PutFor { key: key.into(), value: value.into(), life: Box::new(Life::Ms(ms(ttl))) })
     }
 
+    /// Gives a key a new TTL, as [`Client::touch`](crate::Client::touch) does. An absent key stays absent; add
+    /// [`WriteBatch::if_exists`] to learn of that.
+    pub fn touch(self, key: impl Into<Bytes>, ttl: Duration) -> Self {
+        self.op(Op::Touch { key: key.into(), ttl_ms: ms(ttl) })
+    }
+
     /// Sets a key and attaches it to a lease. The key is deleted when the lease expires or is revoked, unless it has been
     /// overwritten by then.
     ///
@@ -246,6 +252,7 @@ impl WriteBatch {
                 Op::Put { key: old, .. }
                 | Op::Delete { key: old }
                 | Op::PutFor { key: old, .. }
+                | Op::Touch { key: old, .. }
                 | Op::Add { key: old, .. }
                 | Op::PutKeepingTtl { key: old, .. }
                 | Op::Append { slot: old, .. }

@@ -54,6 +54,7 @@ impl Router {
 
         // Older nodes cannot decode newer operations, so wait until all members support them.
         match txn.ops().map(Op::level).max().unwrap_or_default() {
+            Level::TOUCH => Box::pin(self.await_level(Level::TOUCH, "touches", call)).await?,
             Level::LEASES => Box::pin(self.await_leases(call)).await?,
             Level::COUNTERS => Box::pin(self.await_level(Level::COUNTERS, "adds and puts that keep a TTL", call)).await?,
             _ => {}

@@ -133,6 +133,7 @@ fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
             Ok(Op::Grant { lease: id, at, ttl_ms: grant.ttl_ms })
         }
         Some(Change::EndLease(lease)) => Ok(Op::End { lease: LeaseId(lease.id), at: space.key(&lease.at) }),
+        Some(Change::Touch(touch)) => Ok(Op::Touch { key: space.key(&touch.key), ttl_ms: touch.ttl_ms }),
         Some(Change::Add(add)) => {
             let mut increment = Box::new(Increment::by(add.delta));
             increment.min = add.min;
@@ -142,7 +143,7 @@ fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
         }
         Some(Change::PutKeepingTtl(put)) => Ok(Op::PutKeepingTtl { key: space.key(&put.key), value: put.value }),
         None => Err(Reject::invalid(format!(
-            "operation {at} is empty; give it one of put, delete, delete_range, delete_prefix, put_for, append, grant, end_lease, add, put_keeping_ttl"
+            "operation {at} is empty; give it one of put, delete, delete_range, delete_prefix, put_for, append, grant, end_lease, add, put_keeping_ttl, touch"
         ))),
     }
 }
@@ -215,6 +216,7 @@ fn op_to(space: Space, op: &Op<Bytes>) -> Result<v1::Op, Reject> {
             Change::Grant(v1::GrantOp { lease: Some(lease_ref_from(space, *lease, at)?), ttl_ms: *ttl_ms })
         }
         Op::End { lease, at } => Change::EndLease(lease_ref_from(space, *lease, at)?),
+        Op::Touch { key, ttl_ms } => Change::Touch(v1::TouchOp { key: space.user_key(key)?, ttl_ms: *ttl_ms }),
         Op::Add { key, increment } => {
             let Increment { delta, min, max, ttl_ms, .. } = **increment;
             Change::Add(v1::AddOp { key: space.user_key(key)?, delta, min, max, ttl_ms })

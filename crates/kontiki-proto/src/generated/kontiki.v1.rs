@@ -657,7 +657,7 @@ pub struct StepResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Op {
     /// What to do.
-    #[prost(oneof = "op::Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "op::Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub op: ::core::option::Option<op::Op>,
 }
 /// Nested message and enum types in `Op`.
@@ -697,7 +697,21 @@ pub mod op {
         /// Requires cluster level 12. An older node rejects the whole write.
         #[prost(message, tag = "10")]
         PutKeepingTtl(super::PutOp),
+        /// Gives a key a new TTL. Returns a `PutResult`. Requires cluster level 18. An older node rejects the whole write.
+        #[prost(message, tag = "11")]
+        Touch(super::TouchOp),
     }
+}
+/// Writes a key's value again with a new TTL, which replaces its TTL or lease. An absent key stays absent; add the condition
+/// `exists` to learn of that. The values that one write touches in a partition may have 4 MiB.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TouchOp {
+    /// The key. 1 B to 16 KiB.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The new TTL: 500 ms to 366 days.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
 }
 /// Atomically adds to a counter, which is a signed 64-bit integer stored as decimal text. An absent key counts as 0. Requires the
 /// rights to read and write the key. If the add is not possible, the whole write fails with NOT_A_NUMBER, OVERFLOW or

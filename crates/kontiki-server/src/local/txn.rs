@@ -181,8 +181,8 @@ impl Local {
 
         self.this.level.check(Level::TRANSACTIONS)?;
         // Refuse before any participant takes locks, or is sent an operation that it cannot decode.
-        if txn.ops().any(|op| op.level() == Level::COUNTERS) {
-            self.this.level.check(Level::COUNTERS)?;
+        if let Some(level) = txn.ops().map(|op| op.level()).max().filter(|level| *level >= Level::COUNTERS) {
+            self.this.level.check(level)?;
         }
 
         group.leads().await?;

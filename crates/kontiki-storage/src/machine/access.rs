@@ -67,7 +67,7 @@ impl Access {
                     Outcome::Value(Bytes::copy_from_slice(value.as_ref()))
                 }
                 Op::Delete { .. } | Op::DeleteRange { .. } => Outcome::Deleted,
-                Op::Add { .. } | Op::Append { .. } => Outcome::Unknown,
+                Op::Add { .. } | Op::Append { .. } | Op::Touch { .. } => Outcome::Unknown,
                 Op::Grant { .. } | Op::End { .. } => continue,
             };
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kontiki_types::lease::{LeaseId, LeaseRef, Life, append_prefix, appended_key};
-use kontiki_types::limits::{self, DELETE_RANGE_KEYS_MAX};
+use kontiki_types::limits::{self, DELETE_RANGE_KEYS_MAX, REQUEST_BYTES_MAX};
 use kontiki_types::txn::Indexed;
 use kontiki_types::{Fault, KeyRange, Op, OpResult, Reject, Version, key};
 
@@ -57,6 +57,7 @@ impl ApplyContext<'_, '_> {
             }
         }
 
+        let mut touched_bytes = 0;
         for (index, op) in ops {
             let mut result = OpResult::Put;
             match op {
@@ -88,6 +89,7 @@ impl ApplyContext<'_, '_> {
                     self.plan_update(key, &mut plan)?;
                     plan.rows.insert(key.clone(), Some(value.clone()));
                 }
+                Op::Touch { key, ttl_ms } => self.plan_touch(key, *ttl_ms, &mut touched_bytes, &mut plan)?,
                 Op::Grant { .. } => {}
                 Op::End { lease, at } => result = self.plan_revoke(LeaseRef { id: *lease, at: at.clone() }, &mut plan)?,
             }
@@ -121,6 +123,15 @@ impl ApplyContext<'_, '_> {
         keys.truncate(DELETE_RANGE_KEYS_MAX);
         keys.iter().for_each(|key| plan.set(key, None, None));
         Ok(OpResult::DeletedRange { count: keys.len() as u64, resume })
+    }
+
+    /// Adds the size of the value to `touched_bytes`, which is limited as if the write had carried these values.
+    fn plan_touch(&self, key: &Bytes, ttl_ms: u64, touched_bytes: &mut usize, plan: &mut Plan) -> Result<(), Stop> {
+        let Some(value) = self.plan_update(key, plan)? else { return Ok(()) };
+        *touched_bytes += value.len();
+        limits::at_most("size in bytes of the values that a write touches", *touched_bytes, REQUEST_BYTES_MAX)?;
+        plan.set(key, Some(&value), Some(&Life::Ms(ttl_ms)));
+        Ok(())
     }
 
     fn plan_revoke(&self, lease: LeaseRef, plan: &mut Plan) -> Result<OpResult, Stop> {

@@ -65,7 +65,7 @@ impl Keys<'_> {
         ops: impl Iterator<Item = &'a Op<B>>,
     ) {
         conditions.for_each(|condition| self.add(condition.key()));
-        ops.filter(|op| matches!(op, Op::Delete { .. } | Op::Add { .. } | Op::PutKeepingTtl { .. }))
+        ops.filter(|op| matches!(op, Op::Delete { .. } | Op::Touch { .. } | Op::Add { .. } | Op::PutKeepingTtl { .. }))
             .for_each(|op| self.add(op.key()));
     }
 

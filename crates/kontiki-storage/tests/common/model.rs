@@ -217,6 +217,7 @@ impl Model {
             | Op::Append { .. }
             | Op::Grant { .. }
             | Op::End { .. }
+            | Op::Touch { .. }
             | Op::Add { .. }
             | Op::PutKeepingTtl { .. } => unreachable!("never planned"),
         }

@@ -105,7 +105,7 @@ impl Model {
                     OpResult::Deleted { existed: true }
                 }
                 Op::End { .. } => OpResult::Deleted { existed: false },
-                Op::Add { .. } | Op::PutKeepingTtl { .. } => unreachable!("never drawn"),
+                Op::Touch { .. } | Op::Add { .. } | Op::PutKeepingTtl { .. } => unreachable!("never drawn"),
             };
             plan.results.push(result);
         }

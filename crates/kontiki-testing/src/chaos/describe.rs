@@ -112,7 +112,9 @@ fn add_keys(event: &mut Event, txn: &Txn, applied: Option<&(Branch, WriteReply)>
                 event.keys.push((appended_key(append_prefix(slot), version, index), Access::Update(version)));
             }
             (_, None) => event.keys.push((key, Access::Other)),
-            (_, Some(version)) if matches!(op, Op::Add { .. }) || is_checked() => event.keys.push((key, Access::Update(version))),
+            (_, Some(version)) if matches!(op, Op::Add { .. } | Op::Touch { .. }) || is_checked() => {
+                event.keys.push((key, Access::Update(version)))
+            }
             (_, Some(version)) => event.keys.push((key, Access::Overwrite(version))),
         }
     }
@@ -130,6 +132,7 @@ fn operation(op: &Op<Bytes>) -> String {
         }
         Op::Append { slot, value: new, .. } => format!("append {} to {}{life}", value(new), name(append_prefix(slot))),
         Op::Add { key, increment } => format!("add {} to {}", increment.delta, name(key)),
+        Op::Touch { key, ttl_ms } => format!("touch {} for {}", name(key), seconds(*ttl_ms)),
         Op::Delete { key } => format!("delete {}", name(key)),
         Op::DeleteRange { .. } => format!("delete {}", range(&op.span())),
         Op::Grant { ttl_ms, .. } => format!("grant a lease of {}", seconds(*ttl_ms)),

@@ -67,7 +67,7 @@ fn check_op(op: &Op<Bytes>) -> Result<(), Reject> {
             check_value(value)?
         }
         Op::Add { increment, .. } => increment.check()?,
-        Op::Grant { ttl_ms, .. } => check_ttl(*ttl_ms)?,
+        Op::Grant { ttl_ms, .. } | Op::Touch { ttl_ms, .. } => check_ttl(*ttl_ms)?,
         Op::Delete { .. } | Op::DeleteRange { .. } | Op::End { .. } => {}
     }
     match op.life() {

@@ -114,7 +114,7 @@ fn leases_needed(ops: &[Op<Bytes>]) -> BTreeSet<(LeaseId, Bytes)> {
 
     for op in ops.iter().rev() {
         let stays = match op {
-            Op::Put { key, .. } | Op::PutFor { key, .. } | Op::Delete { key } => {
+            Op::Put { key, .. } | Op::PutFor { key, .. } | Op::Touch { key, .. } | Op::Delete { key } => {
                 later_keys.insert(key) && !later_ranges.iter().any(|range| range.contains(key))
             }
             Op::DeleteRange { .. } => {

@@ -472,7 +472,7 @@ class StepResponse(_message.Message):
     def __init__(self, reply: _Optional[bytes] = ...) -> None: ...
 
 class Op(_message.Message):
-    __slots__ = ("put", "delete", "delete_range", "put_for", "append", "grant", "end_lease", "delete_prefix", "add", "put_keeping_ttl")
+    __slots__ = ("put", "delete", "delete_range", "put_for", "append", "grant", "end_lease", "delete_prefix", "add", "put_keeping_ttl", "touch")
     PUT_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
     DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
@@ -483,6 +483,7 @@ class Op(_message.Message):
     DELETE_PREFIX_FIELD_NUMBER: _ClassVar[int]
     ADD_FIELD_NUMBER: _ClassVar[int]
     PUT_KEEPING_TTL_FIELD_NUMBER: _ClassVar[int]
+    TOUCH_FIELD_NUMBER: _ClassVar[int]
     put: PutOp
     delete: DeleteOp
     delete_range: DeleteRangeOp
@@ -493,7 +494,16 @@ class Op(_message.Message):
     delete_prefix: DeletePrefixOp
     add: AddOp
     put_keeping_ttl: PutOp
-    def __init__(self, put: _Optional[_Union[PutOp, _Mapping]] = ..., delete: _Optional[_Union[DeleteOp, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeOp, _Mapping]] = ..., put_for: _Optional[_Union[PutForOp, _Mapping]] = ..., append: _Optional[_Union[AppendOp, _Mapping]] = ..., grant: _Optional[_Union[GrantOp, _Mapping]] = ..., end_lease: _Optional[_Union[LeaseRef, _Mapping]] = ..., delete_prefix: _Optional[_Union[DeletePrefixOp, _Mapping]] = ..., add: _Optional[_Union[AddOp, _Mapping]] = ..., put_keeping_ttl: _Optional[_Union[PutOp, _Mapping]] = ...) -> None: ...
+    touch: TouchOp
+    def __init__(self, put: _Optional[_Union[PutOp, _Mapping]] = ..., delete: _Optional[_Union[DeleteOp, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeOp, _Mapping]] = ..., put_for: _Optional[_Union[PutForOp, _Mapping]] = ..., append: _Optional[_Union[AppendOp, _Mapping]] = ..., grant: _Optional[_Union[GrantOp, _Mapping]] = ..., end_lease: _Optional[_Union[LeaseRef, _Mapping]] = ..., delete_prefix: _Optional[_Union[DeletePrefixOp, _Mapping]] = ..., add: _Optional[_Union[AddOp, _Mapping]] = ..., put_keeping_ttl: _Optional[_Union[PutOp, _Mapping]] = ..., touch: _Optional[_Union[TouchOp, _Mapping]] = ...) -> None: ...
+
+class TouchOp(_message.Message):
+    __slots__ = ("key", "ttl_ms")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    ttl_ms: int
+    def __init__(self, key: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class AddOp(_message.Message):
     __slots__ = ("key", "delta", "min", "max", "ttl_ms")

@@ -62,7 +62,7 @@ impl Buffer {
             Op::Put { key, .. } | Op::PutFor { key, .. } | Op::PutKeepingTtl { key, .. } | Op::Delete { key } => {
                 self.positions.insert(key.clone(), vec![self.ops.len()]);
             }
-            Op::Add { key, .. } => self.positions.entry(key.clone()).or_default().push(self.ops.len()),
+            Op::Add { key, .. } | Op::Touch { key, .. } => self.positions.entry(key.clone()).or_default().push(self.ops.len()),
             Op::DeleteRange { .. } => {
                 let range = op.span();
                 self.positions.retain(|key, _| !range.contains(key));
@@ -82,7 +82,7 @@ impl Buffer {
     pub(super) fn hides(&self, key: &[u8]) -> bool {
         self.plain.contains_key(key)
             || self.cleared.iter().any(|range| range.contains(key))
-            || self.ops_of(key).any(|op| !matches!(op, Op::Add { .. }))
+            || self.ops_of(key).any(|op| !matches!(op, Op::Add { .. } | Op::Touch { .. }))
     }
 
     /// Returns an upper bound on the number of stored rows in a range that the buffered writes delete.
@@ -111,6 +111,7 @@ impl Buffer {
         for op in self.ops_of(key) {
             let value = match op {
                 Op::Put { value, .. } | Op::PutFor { value, .. } | Op::PutKeepingTtl { value, .. } => Some(value.clone()),
+                Op::Touch { .. } => row.as_ref().map(|row| row.value.clone()),
                 Op::Add { .. } if keys_only => Some(Bytes::new()),
                 Op::Add { increment, .. } => {
                     let sum = counter::add(row.as_ref().map(|row| &row.value[..]), increment);
