@@ -112,6 +112,13 @@ fn tables(table: &Table<u64, u64>, index: &UniqueIndex<u64, u64, u64>, tx: &mut 
     spawn(table.range(..).delete());
     spawn(table.upgrade(|_, value| Ok(value)));
     spawn(table.mirror());
+    spawn(table.insert(&1, &1));
+    spawn(table.update(&1, |value| *value += 1));
+    spawn(table.put_if(&1, kontiki::Version::ZERO, &1));
+    spawn(table.touch(&1, SECOND));
+    spawn(table.range(..).revert_to(kontiki::Version::ZERO));
+    spawn(index.range(..).page(1, None));
+    spawn(async { table.mirror().await?.wait_for(&Token::default()).await });
     spawn(index.get(&1));
     spawn(index.get_in(tx, &1));
     spawn(index.rebuild());
@@ -124,6 +131,7 @@ fn recipes(client: &Client, held: Held, term: Term, watched: &Watched<u64>, inst
     spawn(held.release());
     spawn(Election::new(client, "name").campaign("value"));
     spawn(Election::new(client, "name").follow());
+    spawn(Election::new(client, "name").while_leading("value", async |term| client.write(WriteBatch::new().guard(term)).await));
     spawn(term.resign());
     spawn(Queue::new(client, "name").push("key", "body"));
     spawn(Queue::new(client, "name").push_after(SECOND, "key", "body"));

@@ -22,7 +22,7 @@ pub(super) struct Caller {
 
 impl Caller {
     pub(super) fn new(client: Client) -> Outcome<Self> {
-        let members = Table::new(&client, "members")?;
+        let members = Table::new(&client, "members")?.version(1);
         let by_team = members.index("team", |(_, team): &Member| *team)?;
         Ok(Self { client, members, by_team })
     }

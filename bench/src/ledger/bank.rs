@@ -67,9 +67,9 @@ struct Instance {
 
 impl Instance {
     fn new(client: Client, scale: u64) -> Result<Self, kontiki::Error> {
-        let accounts = Table::new(&client, "accounts")?;
-        let tellers = Table::new(&client, "tellers")?;
-        let branches = Table::new(&client, "branches")?;
+        let accounts = Table::new(&client, "accounts")?.plain();
+        let tellers = Table::new(&client, "tellers")?.plain();
+        let branches = Table::new(&client, "branches")?.plain();
         Ok(Self { client, scale, accounts, tellers, branches })
     }
 

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use kontiki_client::{Client, Fence, WatchOptions};
-use kontiki_types::{Error, Version};
+use kontiki_types::{Error, ErrorKind, Version};
 
+use crate::calls::retry_transient;
 use crate::live::Live;
 use crate::wait_queue::{Candidate, WaitQueue};
 
@@ -13,17 +16,13 @@ use crate::wait_queue::{Candidate, WaitQueue};
 /// queue.
 ///
 /// ```no_run
-/// # async fn schedule(_: &kontiki_recipes::Term) {}
+/// # async fn schedule(_: &kontiki_recipes::Term) -> Result<(), kontiki_types::Error> { Ok(()) }
 /// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_types::Error> {
 /// use kontiki_recipes::Election;
 ///
 /// let election = Election::new(&client, "scheduler");
-/// let term = election.campaign("10.0.0.7:9000").await?; // Returns when this candidate leads.
-/// tokio::select! {
-///     () = schedule(&term) => {} // Writes with `WriteBatch::new().guard(term)`.
-///     () = term.lost() => {}
-/// }
-/// term.resign().await?;
+/// // `schedule` writes with `WriteBatch::new().guard(term)`.
+/// election.while_leading("10.0.0.7:9000", async |term| schedule(term).await).await?;
 ///
 /// let mut leader = election.follow().await?; // In any process.
 /// println!("{:?} leads, then {:?}", leader.now(), leader.changed().await?);
@@ -67,6 +66,44 @@ impl Election {
         let candidate = self.0.join(value.into()).await?;
         let waited = candidate.wait_until_first().await;
         Ok(Term(candidate.keep_if(waited).await?.0))
+    }
+
+    /// Campaigns, and runs `task` while this candidate leads. If the leadership may be lost, the task is dropped at its next
+    /// `await`, and a clone of it starts in the next term. Guard its writes with the term.
+    ///
+    /// When the task returns, this resigns and returns its result. If it fails after the term has ended, as a guarded write then
+    /// does, the candidate campaigns again instead. A campaign outlasts outages, and fails only for a permanent reason.
+    pub async fn while_leading<T, E: From<Error>>(
+        &self,
+        value: impl Into<Bytes>,
+        task: impl AsyncFnOnce(&Term) -> Result<T, E> + Clone,
+    ) -> Result<T, E> {
+        let value: Bytes = value.into();
+        loop {
+            let term = self.campaign_until_elected(value.clone()).await?;
+            let result = tokio::select! {
+                biased;
+                () = term.lost().boxed() => continue,
+                result = task.clone()(&term) => result,
+            };
+
+            if result.is_ok() || term.0.is_first().boxed().await.unwrap_or(false) {
+                // If this fails, the term ends with its TTL.
+                drop(term.resign().await);
+                return result;
+            }
+        }
+    }
+
+    fn campaign_until_elected(&self, value: Bytes) -> BoxFuture<'_, Result<Term, Error>> {
+        Box::pin(async move {
+            loop {
+                match retry_transient(|| self.campaign(value.clone())).await {
+                    Err(error) if error.kind() == ErrorKind::LeaseEnded => {}
+                    term => return term,
+                }
+            }
+        })
     }
 
     /// Tracks the current leader, which is `None` while there is no candidate. A leader that has crashed is still reported

@@ -18,7 +18,8 @@
 //!   live             a value that a task keeps up to date
 //!   mirror           an in-memory copy of a few rows
 //!   lease_guard      a lease that is revoked on drop
-//!   unknown_fields   keeps the JSON fields that a type does not know
+//!   unknown_fields   keeps the JSON content that a type does not know
+//!   schema_error     the errors between programs of different versions
 //!   panics           turns a panic of the application into an error
 //!   calls            name validation, and retries through outages
 //! ```
@@ -35,6 +36,7 @@ mod mirror;
 mod panics;
 mod queue;
 mod registry;
+mod schema_error;
 mod table;
 mod unknown_fields;
 mod wait_queue;
@@ -45,8 +47,9 @@ pub use live::Live;
 pub use lock::{Held, Lock};
 pub use queue::{DeadLetter, Job, JobError, Queue};
 pub use registry::{Channel, Instance, Registration, Registry};
+pub use schema_error::SchemaError;
 pub use table::{
-    Codec, CodecError, Index, Mismatch, MismatchKind, Query, SchemaError, Table, TableEvent, TableMirror, TableStream,
-    TableUpdate, UniqueIndex, UniqueViolation,
+    ByIndex, ByKey, Codec, CodecError, Cursor, Index, KeyLike, Mismatch, MismatchKind, OrderedByKey, Page, Query, RangeLike,
+    Table, TableEvent, TableMirror, TableNeedsVersion, TableStream, TableUpdate, UndecodableRow, UniqueIndex, UniqueViolation,
 };
 pub use watched::Watched;

@@ -6,9 +6,11 @@
 //!   index    the typed handles of indexes
 //!   mirror   an in-memory copy of a table
 //!   query    typed ranges, and their streams
+//!   cursor   the position after a page
 //!   watch    typed watch updates
 //!   codec    converts typed rows to bytes and back
 //!   delete   deletes the rows of a query, page by page
+//!   revert   puts back the rows of an earlier version
 //!   upgrade  rewrites and indexes all rows for a new version
 //!   repair   compares an index with the rows, and corrects it
 //!   write    changes a row together with its index entries
@@ -16,6 +18,7 @@
 //!   read     reads ranges of rows, directly or through an index
 //!   schema   which versions may write, and which indexes are finished
 //!   layout   the keys of rows and index entries
+//!   key_like the borrowed forms of keys
 //! ```
 //!
 //! **Invariant:** an index entry is used only if its row exists and has the indexed value. A stale entry therefore never returns
@@ -23,22 +26,24 @@
 
 mod blind;
 mod codec;
+mod cursor;
 mod delete;
 mod entries;
 mod index;
+mod key_like;
 mod layout;
 mod mirror;
 mod query;
 mod read;
 mod repair;
+mod revert;
 mod schema;
 mod upgrade;
 mod watch;
 mod write;
 
-use std::borrow::Borrow;
 use std::fmt;
-use std::ops::RangeBounds;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,19 +51,21 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Client, DecodeKey, EncodeKey, Key, Transaction, WatchOptions};
-use kontiki_types::{Error, Row};
+use kontiki_types::{Error, Row, Version};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::codec::{Codec, CodecError};
 use self::codec::{Json, Typed};
+pub use self::cursor::Cursor;
 pub use self::entries::UniqueViolation;
 pub use self::index::{Index, Mismatch, UniqueIndex};
+pub use self::key_like::{KeyLike, RangeLike};
+pub use self::layout::UndecodableRow;
 use self::layout::{RawTable, Span};
 pub use self::mirror::TableMirror;
-pub use self::query::{Query, TableStream};
+pub use self::query::{ByIndex, ByKey, OrderedByKey, Page, Query, TableStream};
 pub use self::repair::MismatchKind;
-pub use self::schema::SchemaError;
 pub use self::watch::{TableEvent, TableUpdate};
 use self::write::Expiry;
 use crate::panics;
@@ -67,8 +74,8 @@ use crate::unknown_fields::{Recode, recode};
 /// An ordered map from `K` to `V` in the store, with optional indexes. It is cheap to clone, and all clones share the
 /// same indexes.
 ///
-/// A stored row that does not decode is reported as `ErrorKind::Invalid`, with its key. It can still be overwritten or
-/// deleted. The methods that end in `_in` take a transaction, which must be in the namespace of the table's client.
+/// A stored row that does not decode is reported as `ErrorKind::Undecodable`, with its key ([`UndecodableRow`]). It can still
+/// be deleted. The methods that end in `_in` take a transaction, which must be in the namespace of the table's client.
 ///
 /// ```no_run
 /// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_types::Error> {
@@ -100,49 +107,83 @@ impl<K, V> fmt::Debug for Table<K, V> {
     }
 }
 
-impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
-    /// Creates a handle for the named table, with values stored as JSON. The name must be 1 to 1024 bytes long and must
-    /// not contain `/.`.
-    ///
-    /// The store cannot compute a table's indexes, so they must be declared on every handle that this function returns. Create
-    /// the table and its indexes in one function that all writers call.
-    pub fn new(client: &Client, name: &str) -> Result<Self, Error>
-    where
-        V: Serialize + DeserializeOwned,
-    {
-        Self::create(client, name, Arc::new(Json), Some(recode::<V>))
-    }
+/// A table that lacks a call of [`version`](Self::version) or [`plain`](Self::plain). The compiler shows this name if a program
+/// forgets that call.
+#[must_use = "call `.version(1)` to get the table"]
+pub struct TableNeedsVersion<K, V> {
+    raw: RawTable,
+    codec: Arc<dyn Codec<V>>,
+    key: PhantomData<fn() -> K>,
+}
 
-    /// Like [`Table::new`], but with another encoding of values.
-    pub fn with_codec(client: &Client, name: &str, codec: impl Codec<V>) -> Result<Self, Error> {
-        Self::create(client, name, Arc::new(codec), None)
+impl<K, V> fmt::Debug for TableNeedsVersion<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TableNeedsVersion").field(&self.raw.rows).finish()
     }
+}
 
-    fn create(client: &Client, name: &str, codec: Arc<dyn Codec<V>>, recode: Option<Recode>) -> Result<Self, Error> {
+impl<K: DecodeKey + fmt::Debug, V> TableNeedsVersion<K, V> {
+    fn new(client: &Client, name: &str, codec: Arc<dyn Codec<V>>, recode: Option<Recode>) -> Result<Self, Error> {
         let raw = RawTable::new(client, name, |rows, key| rows.decode_suffix::<K>(key).map(|key| format!("{key:?}")), recode)?;
-        Ok(Self(Arc::new(Typed { raw, codec, decode_key: |rows, key| rows.decode_suffix(key) })))
+        Ok(Self { raw, codec, key: PhantomData })
     }
 
-    /// Sets the version of the row type and the indexes, for this handle and its clones. Start at 1, and raise it whenever either
-    /// changes. Programs with different versions can then share the table during a rolling deploy:
+    /// Returns the table, with this version of its row type and its indexes. Start at 1, and raise it whenever either changes.
+    /// Programs with different versions can then share the table during a rolling deploy:
     ///
-    /// - A put keeps the JSON fields of the stored row that `V` does not know, or fails if it cannot. A custom [`Codec`] must
-    ///   keep such fields itself.
+    /// - A put keeps the JSON content of the stored row that `V` does not know, or fails with [`SchemaError::NewerRow`]. A custom
+    ///   [`Codec`] must keep such content itself.
     /// - A lookup in an index that may lack rows fails with [`SchemaError::UnfinishedIndex`].
     /// - Once a higher version has called [`Table::upgrade`], writes fail with [`SchemaError::Outdated`].
     ///
-    /// Every write is then a transaction. Handles without a version bypass these rules, so give all writers one.
+    /// [`SchemaError::NewerRow`]: crate::SchemaError::NewerRow
+    /// [`SchemaError::UnfinishedIndex`]: crate::SchemaError::UnfinishedIndex
+    /// [`SchemaError::Outdated`]: crate::SchemaError::Outdated
     #[must_use]
-    pub fn version(self, version: u32) -> Self {
-        self.0.raw.set_version(version);
-        self
+    pub fn version(self, version: u32) -> Table<K, V> {
+        self.build(Some(version))
+    }
+
+    /// Returns a table for data that may be lost, such as a cache. A put is a single write that replaces the whole row, including
+    /// the fields of newer programs. The table can have neither indexes nor upgrades.
+    #[must_use]
+    pub fn plain(self) -> Table<K, V> {
+        self.build(None)
+    }
+
+    fn build(self, version: Option<u32>) -> Table<K, V> {
+        let raw = Arc::new(self.raw.with_version(version));
+        Table(Arc::new(Typed { raw, codec: self.codec, decode_key: |rows, key| rows.decode_suffix(key) }))
+    }
+}
+
+impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
+    /// Names a table whose values are stored as JSON. Call [`version`](TableNeedsVersion::version) on the result. The name must
+    /// be 1 to 1024 bytes long and must not contain `/.`.
+    ///
+    /// The store cannot compute a table's indexes, so they must be declared on every new handle. Create the table and its indexes
+    /// in one function that all writers call.
+    #[allow(clippy::new_ret_no_self, reason = "a table cannot be used before it has a version")]
+    pub fn new(client: &Client, name: &str) -> Result<TableNeedsVersion<K, V>, Error>
+    where
+        V: Serialize + DeserializeOwned,
+    {
+        TableNeedsVersion::new(client, name, Arc::new(Json), Some(recode::<V>))
+    }
+
+    /// Like [`Table::new`], but with another encoding of values.
+    pub fn with_codec(client: &Client, name: &str, codec: impl Codec<V>) -> Result<TableNeedsVersion<K, V>, Error> {
+        TableNeedsVersion::new(client, name, Arc::new(codec), None)
     }
 
     /// Shuts out the writers of lower versions, passes every row through `change`, and finishes the indexes. Call it after the
     /// rollout, when no rollback is expected. Returns the number of rows that this call is known to have rewritten.
     ///
     /// It works page by page while writers continue. After an interruption, the next call resumes it in any process. Concurrent
-    /// calls wait for each other, and a call for a finished version returns at once. Rows keep their TTLs and unknown fields.
+    /// calls wait for each other, and a call for a finished version returns at once. Rows keep their TTLs.
+    ///
+    /// It stores exactly what `change` returns, and so **removes the fields that `V` does not know.** Finish it before a higher
+    /// version starts to write.
     ///
     /// `change` may run several times for a row, but only one result is stored. It also receives rows that this version has
     /// written, and must return those unchanged.
@@ -157,17 +198,16 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
             let (key, old) = table.row(&row.key, &row.value)?;
             let new = panics::catch(|| change(&key, old).map_err(|why| why.to_string())).unwrap_or_else(Err);
             let failed = |why| raw.invalid(&row.key, &format!("cannot be upgraded: {why}; correct it, and upgrade again"));
-            let (_, value) = table.encode(Key::new(&row.key), &new.map_err(failed)?)?;
-            raw.with_unknown_fields(&row.key, &row.value, value)
+            table.encode(Key::new(&row.key), &new.map_err(failed)?).map(|(_, value)| value)
         };
         raw.upgrade(&change).await
     }
 
     /// Declares an index on the result of `value`, which must depend only on its argument. To index the rows that already exist,
-    /// call [`Table::upgrade`], or [`Index::rebuild`] if the table has no version.
+    /// call [`Table::upgrade`].
     ///
     /// The name must be 1 to 1024 bytes long, must not contain `/`, and must differ from the table's other index names.
-    /// Fails with `ErrorKind::Invalid` if this handle or one of its clones has already been used for a write.
+    /// Fails with `ErrorKind::Invalid` if the table is plain, or if this handle or a clone has already been used for a write.
     pub fn index<I: EncodeKey>(
         &self,
         name: &str,
@@ -206,27 +246,25 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
 
     /// Returns the key under which a row is stored, for conditions and for `Client::split_at`. A direct write to this
     /// key bypasses the indexes.
-    pub fn stored_key<Q: EncodeKey + ?Sized>(&self, key: &Q) -> Key
-    where
-        K: Borrow<Q>,
-    {
+    pub fn stored_key<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Key {
         self.0.raw.rows.with(key)
     }
 
     /// Reads a row with linearizable consistency.
-    pub async fn get<Q: EncodeKey + ?Sized>(&self, key: &Q) -> Result<Option<V>, Error>
-    where
-        K: Borrow<Q>,
-    {
+    pub async fn get<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Result<Option<V>, Error> {
         let row = self.0.raw.get(None, self.stored_key(key).into()).await?;
         row.map(|row| self.0.value(&row.key, &row.value)).transpose()
     }
 
+    /// Like [`Table::get`], but also returns the version of the row's last write, for [`Table::put_if`].
+    #[doc(alias = "etag")]
+    pub async fn get_versioned<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Result<Option<(V, Version)>, Error> {
+        let row = self.0.raw.get(None, self.stored_key(key).into()).await?;
+        row.map(|row| Ok((self.0.value(&row.key, &row.value)?, row.version))).transpose()
+    }
+
     /// Reads a row inside a transaction.
-    pub async fn get_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, key: &Q) -> Result<Option<V>, Error>
-    where
-        K: Borrow<Q>,
-    {
+    pub async fn get_in<Q: KeyLike<K> + ?Sized>(&self, tx: &mut Transaction, key: &Q) -> Result<Option<V>, Error> {
         let row = self.0.raw.get(Some(tx), self.stored_key(key).into()).await?;
         row.map(|row| self.0.value(&row.key, &row.value)).transpose()
     }
@@ -234,26 +272,20 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     /// Reads several rows from one linearizable state, and returns them in the order of `keys`. This takes one round trip,
     /// unless the rows exceed the limits of `Client::batch_get`.
     #[doc(alias = "batch_get", alias = "multi_get")]
-    pub fn get_many<'k, Q: EncodeKey + ?Sized + 'k>(
+    pub fn get_many<'k, Q: KeyLike<K> + ?Sized + 'k>(
         &self,
         keys: impl IntoIterator<Item = &'k Q>,
-    ) -> BoxFuture<'_, Result<Vec<Option<V>>, Error>>
-    where
-        K: Borrow<Q>,
-    {
+    ) -> BoxFuture<'_, Result<Vec<Option<V>>, Error>> {
         self.read_many(None, keys.into_iter().map(|key| self.stored_key(key).into()).collect())
     }
 
     /// Like [`Table::get_many`], but inside a transaction, with a round trip for every 1,024 keys. Later calls in the same run
     /// do not read these rows again.
-    pub fn get_many_in<'a, 'k, Q: EncodeKey + ?Sized + 'k>(
+    pub fn get_many_in<'a, 'k, Q: KeyLike<K> + ?Sized + 'k>(
         &'a self,
         tx: &'a mut Transaction,
         keys: impl IntoIterator<Item = &'k Q>,
-    ) -> BoxFuture<'a, Result<Vec<Option<V>>, Error>>
-    where
-        K: Borrow<Q>,
-    {
+    ) -> BoxFuture<'a, Result<Vec<Option<V>>, Error>> {
         self.read_many(Some(tx), keys.into_iter().map(|key| self.stored_key(key).into()).collect())
     }
 
@@ -270,91 +302,117 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         })
     }
 
-    /// Inserts or replaces a row, which then has no TTL. Without indexes or a version this is a single write. Otherwise it is a
+    /// Inserts or replaces a row, which then has no TTL. In a plain table this is a single write. Otherwise it is a
     /// transaction that first reads the old row. Puts of one row do not conflict if the table has no indexes, and the value is
     /// a JSON scalar or has a custom codec. Scalars may conflict from a rollout until an upgrade to a higher version.
     ///
     /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see [`UniqueViolation`]), and
     /// with `Invalid` if the encoded value cannot be decoded. JSON stores NaN and infinity as `null`, so they are rejected in a
     /// plain float field, and read back as `None` in an optional one.
-    pub async fn put<Q: EncodeKey + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error>
-    where
-        K: Borrow<Q>,
-    {
+    pub async fn put<Q: KeyLike<K> + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error> {
         self.0.raw.put(None, Expiry::Never, self.0.encode(self.stored_key(key), value)?).await
     }
 
     /// Like [`Table::put`], but inside a transaction. After an error, the transaction's writes are unchanged.
     ///
     /// Each call checks uniqueness. To swap the unique values of two rows, first delete one of them with
-    /// [`Table::delete_in`], then put the other, and then put the deleted one.
-    pub async fn put_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, key: &Q, value: &V) -> Result<(), Error>
-    where
-        K: Borrow<Q>,
-    {
+    /// [`Table::delete_in`], then put the other, and then put the deleted one. A put inherits nothing from a deleted row, and is
+    /// refused if that row had content that `V` does not know.
+    pub async fn put_in<Q: KeyLike<K> + ?Sized>(&self, tx: &mut Transaction, key: &Q, value: &V) -> Result<(), Error> {
         self.0.raw.put(Some(tx), Expiry::Never, self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Like [`Table::put`], but fails with `ErrorKind::ConditionFailed` if the row exists.
+    #[doc(alias = "create", alias = "put_if_absent")]
+    pub async fn insert<Q: KeyLike<K> + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error> {
+        self.0.raw.put_if(Version::ZERO, self.0.encode(self.stored_key(key), value)?).await.map(drop)
+    }
+
+    /// Like [`Table::insert`], but inside a transaction.
+    pub async fn insert_in<Q: KeyLike<K> + ?Sized>(&self, tx: &mut Transaction, key: &Q, value: &V) -> Result<(), Error> {
+        self.0.raw.put_if_in(tx, Version::ZERO, self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Like [`Table::put`], but fails with `ErrorKind::ConditionFailed` unless the row still has the version that
+    /// [`Table::get_versioned`] has returned. Returns the row's new version.
+    #[doc(alias = "compare_and_swap", alias = "if_match")]
+    pub async fn put_if<Q: KeyLike<K> + ?Sized>(&self, key: &Q, version: Version, value: &V) -> Result<Version, Error> {
+        self.0.raw.put_if(version, self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Reads a row, changes it and writes it back atomically. Returns the new value, or `None` if the row is absent. The row keeps
+    /// its TTL.
+    ///
+    /// This is a transaction, so `change` may run several times. The errors are those of [`Table::put`].
+    #[doc(alias = "modify", alias = "read_modify_write")]
+    pub async fn update<Q: KeyLike<K> + ?Sized>(&self, key: &Q, change: impl FnOnce(&mut V) + Clone) -> Result<Option<V>, Error> {
+        let table = Arc::clone(&self.0);
+        let key = self.stored_key(key);
+        let updated = self.0.raw.client.transact(async move |tx| {
+            let Some(row) = table.raw.read_for_write(tx, &Bytes::from(&key)).await? else { return Ok(None) };
+            let mut value = table.value(&row.key, &row.value)?;
+            change(&mut value);
+            let encoded = table.encode(key, &value)?;
+            table.raw.write_back(tx, encoded).await?;
+            Ok(Some(value))
+        });
+        updated.await
+    }
+
+    /// Lets a row expire `ttl` from now, without sending its value, and returns whether it exists. An expired row stays absent.
+    /// See `Client::touch`. Like [`Table::put_for`], this fails if the table has an index.
+    #[doc(alias = "expire", alias = "extend_ttl")]
+    pub async fn touch<Q: KeyLike<K> + ?Sized>(&self, key: &Q, ttl: Duration) -> Result<bool, Error> {
+        self.0.raw.touch(self.stored_key(key).into(), ttl).await
     }
 
     /// Inserts or replaces a row that expires after `ttl`. Fails with `ErrorKind::Invalid` if the table has an index,
     /// because a row and its index entries would not expire atomically.
     #[doc(alias = "ttl", alias = "expiry", alias = "put_with_ttl")]
-    pub async fn put_for<Q: EncodeKey + ?Sized>(&self, ttl: Duration, key: &Q, value: &V) -> Result<(), Error>
-    where
-        K: Borrow<Q>,
-    {
+    pub async fn put_for<Q: KeyLike<K> + ?Sized>(&self, ttl: Duration, key: &Q, value: &V) -> Result<(), Error> {
         self.0.raw.put(None, Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?).await
     }
 
     /// Like [`Table::put_for`], but inside a transaction.
-    pub async fn put_for_in<Q: EncodeKey + ?Sized>(
+    pub async fn put_for_in<Q: KeyLike<K> + ?Sized>(
         &self,
         tx: &mut Transaction,
         ttl: Duration,
         key: &Q,
         value: &V,
-    ) -> Result<(), Error>
-    where
-        K: Borrow<Q>,
-    {
+    ) -> Result<(), Error> {
         self.0.raw.put(Some(tx), Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?).await
     }
 
     /// Inserts or replaces a row without changing when it expires. A row that is absent or has expired is created without
     /// a TTL. Like [`Table::put_for`], this fails if the table has an index.
-    pub async fn put_keeping_ttl<Q: EncodeKey + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error>
-    where
-        K: Borrow<Q>,
-    {
+    pub async fn put_keeping_ttl<Q: KeyLike<K> + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error> {
         self.0.raw.put(None, Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?).await
     }
 
     /// Like [`Table::put_keeping_ttl`], but inside a transaction. Read the row first to avoid recreating an expired one.
-    pub async fn put_keeping_ttl_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, key: &Q, value: &V) -> Result<(), Error>
-    where
-        K: Borrow<Q>,
-    {
+    pub async fn put_keeping_ttl_in<Q: KeyLike<K> + ?Sized>(
+        &self,
+        tx: &mut Transaction,
+        key: &Q,
+        value: &V,
+    ) -> Result<(), Error> {
         self.0.raw.put(Some(tx), Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?).await
     }
 
     /// Deletes a row and its index entries. Returns whether the row existed.
-    pub async fn delete<Q: EncodeKey + ?Sized>(&self, key: &Q) -> Result<bool, Error>
-    where
-        K: Borrow<Q>,
-    {
+    pub async fn delete<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Result<bool, Error> {
         self.0.raw.delete(None, self.stored_key(key).into()).await
     }
 
     /// Like [`Table::delete`], but inside a transaction.
-    pub async fn delete_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, key: &Q) -> Result<bool, Error>
-    where
-        K: Borrow<Q>,
-    {
+    pub async fn delete_in<Q: KeyLike<K> + ?Sized>(&self, tx: &mut Transaction, key: &Q) -> Result<bool, Error> {
         self.0.raw.delete(Some(tx), self.stored_key(key).into()).await
     }
 
     /// Selects the rows whose keys are in a range, in key order. `..` selects all rows.
-    pub fn range(&self, keys: impl RangeBounds<K>) -> Query<K, V> {
-        Query::new(&self.0, None, Span::range(&self.0.raw.rows, keys))
+    pub fn range(&self, keys: impl RangeLike<K>) -> Query<K, V> {
+        Query::new(&self.0, None, Span::range(&self.0.raw.rows, &keys))
     }
 
     /// Selects the rows whose tuple keys start with the given elements. Only whole elements match: `"ann"` selects

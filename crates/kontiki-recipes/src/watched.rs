@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use crate::live::Live;
 use crate::mirror::Rows;
+use crate::schema_error::SchemaError;
 use crate::{panics, unknown_fields};
 
 /// The maximum number of compare-and-swap attempts in one update.
@@ -69,7 +70,6 @@ pub struct Watched<T> {
     known: Live<Known<T>>,
     /// The version of the value that `changed` has last returned.
     last_returned: Version,
-    keeps_unknown_fields: bool,
 }
 
 impl<T> Clone for Watched<T> {
@@ -79,12 +79,13 @@ impl<T> Clone for Watched<T> {
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
-    /// Reads the key and starts watching it. Fails with `ErrorKind::Invalid` if the key is absent or does not parse.
+    /// Reads the key and starts watching it. Fails with `ErrorKind::Invalid` if the key is absent, and with `Undecodable` if it
+    /// does not parse.
     pub async fn new(client: &Client, key: impl AsRef<[u8]>) -> Result<Self, Error> {
         let key = Bytes::copy_from_slice(key.as_ref());
         let watched = key.clone();
         let known = Live::begin(client, WatchOptions::key(key.clone()), move |rows, old| know(&watched, rows, old)).await?;
-        Ok(Self { client: client.clone(), key, last_returned: known.now().version, known, keeps_unknown_fields: false })
+        Ok(Self { client: client.clone(), key, last_returned: known.now().version, known })
     }
 
     /// Like [`Watched::new`], but first writes the value `first` if the key is absent.
@@ -97,12 +98,6 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
             Err(error) if error.kind() != ErrorKind::ConditionFailed => Err(error),
             _ => Self::new(client, key).await,
         }
-    }
-
-    /// Makes [`Watched::update`] keep the JSON fields that `T` does not know, as a [versioned table](crate::Table::version) does.
-    #[must_use]
-    pub fn keep_unknown_fields(self) -> Self {
-        Self { keeps_unknown_fields: true, ..self }
     }
 
     /// Returns the last valid value from memory.
@@ -134,11 +129,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
     /// Updates the value with compare-and-swap: reads the key, applies `change`, and writes the result if the key is
     /// unchanged. Otherwise it starts over, so `change` may run several times.
     ///
-    /// Returns the value that was written, which [`Watched::get`] reflects shortly afterwards. JSON fields that `T` does
-    /// not preserve are lost, except with [`Watched::keep_unknown_fields`].
+    /// Returns the value that was written, which [`Watched::get`] reflects shortly afterwards. JSON content that `T` does
+    /// not know is kept, as in a table, or the call fails with [`SchemaError::NewerRow`].
     ///
-    /// Fails with `ErrorKind::Invalid` if the key is absent or does not parse, and with `Conflict` after losing to other
-    /// writers 64 times.
+    /// It also fails like [`Watched::new`], and with `ErrorKind::Conflict` after losing to other writers 64 times.
     pub async fn update(&self, mut change: impl FnMut(&mut T)) -> Result<T, Error>
     where
         T: Serialize,
@@ -147,11 +141,11 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
             let row = self.client.get(self.key.clone()).await?.ok_or_else(|| absent(&self.key))?;
             let mut value = parse(&self.key, &row.value)?;
             change(&mut value);
-            let mut json = print(&self.key, &value)?;
-            if self.keeps_unknown_fields {
-                json = unknown_fields::keep(&row.value, &json, unknown_fields::recode::<T>)
-                    .map_err(|why| Reject::invalid(format!("`{}` {why}", key::display(&self.key))))?;
-            }
+            let json = print(&self.key, &value)?;
+            let kept = unknown_fields::keep(&row.value, &json, unknown_fields::recode::<T>).map_err(|path| {
+                SchemaError::newer_row(&format!("`{}`", key::display(&self.key)), &path, "put a value without that content")
+            });
+            let json = kept?.unwrap_or(json);
             let batch = WriteBatch::new().if_version(row.key, row.version).put(self.key.clone(), json);
             match self.client.write(batch).await {
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => sleep(UPDATE_PAUSE * round).await,
@@ -180,7 +174,7 @@ fn parse<T: DeserializeOwned>(key: &[u8], json: &[u8]) -> Result<T, Error> {
     let parsed = panics::catch(|| serde_json::from_slice(json)).unwrap_or_else(|panic| Err(serde::de::Error::custom(panic)));
     parsed.map_err(|error| {
         let why = format!("`{}` is not the JSON that is expected: {error}; put a correct value", key::display(key));
-        Error::with_source(ErrorKind::Invalid, why, error)
+        Error::with_source(ErrorKind::Undecodable, why, error)
     })
 }
 

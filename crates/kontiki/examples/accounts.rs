@@ -35,13 +35,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let scratch = tempfile::tempdir()?;
     let node = Node::open(scratch.path()).await?;
     let client = node.client();
-    let accounts = Table::<u64, Account>::new(&client, "accounts")?;
+    let accounts = Table::<u64, Account>::new(&client, "accounts")?.version(1);
     let by_mail = accounts.unique_index("mail", |account| account.mail.clone())?;
     let by_balance = accounts.index("balance", |account| account.balance)?;
 
-    accounts.put(&1, &Account { mail: "anna@example.com".into(), balance: 100 }).await?;
-    accounts.put(&2, &Account { mail: "bo@example.com".into(), balance: 0 }).await?;
-    let duplicate = accounts.put(&3, &Account { mail: "bo@example.com".into(), balance: 0 }).await;
+    accounts.insert(&1, &Account { mail: "anna@example.com".into(), balance: 100 }).await?;
+    accounts.insert(&2, &Account { mail: "bo@example.com".into(), balance: 0 }).await?;
+    let duplicate = accounts.insert(&3, &Account { mail: "bo@example.com".into(), balance: 0 }).await;
     assert_eq!(duplicate.map_err(|error| error.kind()), Err(ErrorKind::ConditionFailed));
 
     let (first, second) = tokio::try_join!(transfer(&client, &accounts, 1, 2, 70), transfer(&client, &accounts, 1, 2, 70))?;

@@ -7,30 +7,26 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use kontiki::Error;
 use kontiki::recipes::Table;
 use kontiki::testing::Cluster;
-use kontiki::{Client, Error};
 
 kontiki::testing::deterministic!();
 
 /// The code under test. It works with any client.
-async fn deposit(client: &Client, balances: &Table<String, u64>, account: &str) -> Result<(), Error> {
-    client
-        .transact(async |tx| {
-            let balance = balances.get_in(tx, account).await?.unwrap_or(0);
-            balances.put_in(tx, account, &(balance + 1)).await
-        })
-        .await
+async fn deposit(balances: &Table<String, u64>, account: &str) -> Result<Option<u64>, Error> {
+    balances.update(account, |balance| *balance += 1).await
 }
 
 fn main() {
     Cluster::builder().seed(7).run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(Duration::from_secs(60));
-        let balances = Table::<String, u64>::new(&client, "balances")?;
+        let balances = Table::<String, u64>::new(&client, "balances")?.version(1);
+        balances.insert("anna", &0).await?;
         let key = balances.stored_key("anna");
         let leader = cluster.leader_of(&key).await?;
 
-        let mut deposits: FuturesUnordered<_> = (0..20).map(|_| deposit(&client, &balances, "anna")).collect();
+        let mut deposits: FuturesUnordered<_> = (0..20).map(|_| deposit(&balances, "anna")).collect();
         while let Some(result) = deposits.next().await {
             result?;
             if deposits.len() == 10 {

@@ -28,7 +28,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let scratch = tempfile::tempdir()?;
     let node = Node::open(scratch.path()).await?;
     let client = node.client();
-    let orders = Table::new(&client, "orders")?;
+    let orders = Table::new(&client, "orders")?.version(1);
     let outbox = Queue::new(&client, "outbox");
     for (id, item) in [(1, "rope"), (1, "rope"), (2, "sail"), (3, "oar")] {
         place(&client, &orders, &outbox, id, item).await?;

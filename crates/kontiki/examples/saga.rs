@@ -64,7 +64,7 @@ async fn main() -> Result<(), JobError> {
     let node = Node::open(scratch.path()).await?;
     let client = node.client();
     let steps = Queue::new(&client, "steps");
-    let results = Table::new(&client, "results")?;
+    let results = Table::new(&client, "results")?.version(1);
     for (id, seat, card) in [(1, "12A", "valid"), (2, "12B", "expired")] {
         client.write(enqueue(&steps, &Order { id, seat: seat.into(), card: card.into(), step: Step::Reserve })?).await?;
     }

@@ -1,5 +1,5 @@
-//! An axum service with web sessions that expire. The store deletes each session after its TTL, so the service needs no cleanup
-//! task. The example calls itself over loopback, and leaves out the password check that a real login needs.
+//! An axum service with web sessions that expire. The store deletes a session that was not used for its TTL, so the service needs
+//! no cleanup task. The example calls itself over loopback, and leaves out the password check that a real login needs.
 //!
 //!     cargo run --example sessions --features recipes
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "an application with real sockets and randomness")]
@@ -31,6 +31,7 @@ async fn login(State(sessions): State<Sessions>, Path(user): Path<String>) -> Re
 async fn me(State(sessions): State<Sessions>, headers: HeaderMap) -> Result<String, StatusCode> {
     let token = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer ")?.parse().ok());
     let token: u128 = token.ok_or(StatusCode::UNAUTHORIZED)?;
+    sessions.touch(&token, TTL).await.map_err(status)?;
     sessions.get(&token).await.map_err(status)?.ok_or(StatusCode::UNAUTHORIZED)
 }
 
@@ -52,7 +53,7 @@ async fn call(address: SocketAddr, request: &str, token: &str) -> Result<(u16, S
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let scratch = tempfile::tempdir()?;
     let node = Node::open(scratch.path()).await?;
-    let sessions = Sessions::new(&node.client(), "sessions")?;
+    let sessions = Sessions::new(&node.client(), "sessions")?.version(1);
     let app = Router::new().route("/login/{user}", post(login)).route("/me", get(me)).with_state(sessions.clone());
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;

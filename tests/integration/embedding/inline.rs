@@ -39,7 +39,7 @@ async fn gets_short_scans_and_index_queries_wait_for_no_other_task() {
     for shares_runtime in [false, true] {
         let (node, _folder) = start(shares_runtime).await;
         let client = node.client();
-        let table = Table::<u64, u64>::new(&client, "table").expect("a table");
+        let table = Table::<u64, u64>::new(&client, "table").expect("a table").version(1);
         let index = table.index("value", |value| *value).expect("an index");
         table.put(&1, &7).await.expect("written");
 

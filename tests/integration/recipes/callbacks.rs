@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::versions::on_one_node;
-use super::{SECOND, assert_invalid, rows, until_rows};
+use super::{SECOND, assert_invalid, assert_undecodable, rows, until_rows};
 
 const PANICKED: &str = "the application's code panicked: zero";
 const OUTSIDE: &str = "and then written to it outside of the transaction";
@@ -54,7 +54,7 @@ fn a_row_that_makes_code_panic_is_named_and_can_be_deleted() {
         client.put(table.stored_key(&1), "0").await?;
         assert_eq!(by_n.check().await?[0].kind, MismatchKind::Invalid);
         assert_invalid(table.upgrade(|_, n| Ok(positive(n))).await, &format!("cannot be upgraded: {PANICKED}"));
-        assert_invalid(Table::<u64, Positive>::new(&client, "t")?.get(&1).await, PANICKED);
+        assert_undecodable(Table::<u64, Positive>::new(&client, "t")?.version(1).get(&1).await, PANICKED);
         assert!(table.delete(&1).await?);
         Ok(())
     });
@@ -66,7 +66,7 @@ fn a_watched_value_outlives_a_panicking_parser() {
         let mut watched = Watched::or_insert(&client, "n", &Positive(1)).await?;
         client.put("n", "0").await?;
         assert!(timeout(SECOND, watched.changed()).await.is_err());
-        assert_invalid(watched.problem().map_or(Ok(()), Err), PANICKED);
+        assert_undecodable(watched.problem().map_or(Ok(()), Err), PANICKED);
         client.put("n", "2").await?;
         assert_eq!(watched.changed().await?.0, 2);
         Ok(())
@@ -76,7 +76,7 @@ fn a_watched_value_outlives_a_panicking_parser() {
 #[test]
 fn a_put_in_place_of_put_in_is_applied_once_and_named() {
     on_one_node(|client| async move {
-        for table in [Table::<u64, u64>::new(&client, "plain")?, Table::new(&client, "versioned")?.version(1)] {
+        for table in [Table::<u64, u64>::new(&client, "plain")?.plain(), Table::new(&client, "versioned")?.version(1)] {
             for swallows in [false, true] {
                 table.put(&2, &0).await?;
                 let transfer = client.transact(async |tx| {

@@ -1,11 +1,12 @@
 //! Tests leader election, as seen by the candidates and by observers.
 
+use std::cell::RefCell;
 use std::future::pending;
 
-use kontiki::testing::Cluster;
-use kontiki::{Error, WriteBatch};
+use kontiki::testing::{Cluster, Machine};
+use kontiki::{Error, ErrorKind, Fence as _, WriteBatch};
 use kontiki_recipes::Election;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{SECOND, TTL, text};
 
@@ -42,6 +43,38 @@ fn followers_see_each_leader_until_it_dies_or_resigns() {
         client.write(WriteBatch::new().guard(&term).put("orders", "given")).await?;
         term.resign().await?;
         assert_eq!(leader.changed().await?, None);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_task_runs_only_while_it_leads_and_starts_again() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let election = Election::new(&client, "boss").ttl(TTL);
+        let terms = RefCell::new(Vec::new());
+        let led = election.while_leading("me", async |term| {
+            terms.borrow_mut().push(term.number());
+            let round = terms.borrow().len();
+            match round {
+                1 => cluster.isolate(Machine::Test).await?,
+                2 => {
+                    let replaced = WriteBatch::new().delete(term.fence().0);
+                    client.write(replaced).await?;
+                    client.write(WriteBatch::new().guard(term).put("orders", "given")).await?;
+                }
+                _ => return Err(Error::other("its own mistake")),
+            }
+            pending::<Result<(), Error>>().await
+        });
+        let heal = async {
+            sleep(30 * SECOND).await;
+            cluster.heal().await;
+        };
+
+        assert_eq!(tokio::join!(led, heal).0.unwrap_err().kind(), ErrorKind::Other);
+        assert!(matches!(terms.take()[..], [a, b, c] if a < b && b < c));
+        assert_eq!((election.follow().await?.now(), client.get("orders").await?), (None, None));
         Ok(())
     });
 }

@@ -7,7 +7,7 @@ use kontiki_recipes::{Index, MismatchKind, Table, UniqueIndex, UniqueViolation};
 use serde::{Deserialize, Serialize};
 
 use super::table::{Plain, keys};
-use super::{TTL, assert_invalid, rows};
+use super::{TTL, assert_invalid, assert_undecodable, rows};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct User {
@@ -26,7 +26,7 @@ pub(crate) struct Schema {
 }
 
 pub(crate) fn schema(client: &Client) -> Result<Schema, Error> {
-    let users = Table::<u64, User>::new(client, "users")?;
+    let users = Table::<u64, User>::new(client, "users")?.version(1);
     Ok(Schema {
         by_mail: users.unique_index("mail", |user| user.mail.clone())?,
         by_age: users.index("age", |user| user.age)?,
@@ -55,11 +55,9 @@ fn lookups_follow_puts_and_deletes_in_a_spawned_task() {
             assert_eq!(by_mail.get("b").await?, Some((2, user("b", 9))));
             assert_eq!(keys(by_age.find(&30)).await?, [1, 3]);
             assert_eq!(keys(by_age.range(..=30).reverse().limit(2)).await?, [3, 1]);
-            assert_eq!(keys(by_mail.range("b".to_owned()..)).await?, [2, 1, 4]);
-            assert_eq!(keys(by_age.find(&30).after((30, 1))).await?, [3]);
-            assert_eq!(keys(by_age.find(&30).after((0, 0))).await?, [1, 3]);
-            assert_eq!(keys(by_age.range(..).after((30, 3)).reverse()).await?, [1, 2]);
-            assert_eq!(keys(by_mail.range(..).reverse().after("c")).await?, [2, 3]);
+            assert_eq!(keys(by_mail.range("b"..)).await?, [2, 1, 4]);
+            let first = by_age.find(&30).page(1, None).await?;
+            assert_eq!(by_age.find(&30).page(1, first.next).await?.rows, [(3, user("a", 30))]);
             assert_eq!(keys(users.range(..).after(2)).await?, [3, 4]);
 
             // This write does not touch the partition of the index by age.
@@ -83,7 +81,7 @@ fn lookups_follow_puts_and_deletes_in_a_spawned_task() {
             }
             rows(&client, "").await
         });
-        assert_eq!(task.await??, []);
+        assert!(task.await??.iter().all(|row| row.key == "users/.schema"));
         Ok(())
     });
 }
@@ -163,7 +161,7 @@ fn indexes_can_be_read_before_the_first_write_and_after_their_namespace_replaces
 #[test]
 fn clones_share_indexes_and_wrong_declarations_are_rejected() {
     Cluster::builder().run(|cluster| async move {
-        let users = Table::<u64, User>::new(&cluster.client().await?, "users")?;
+        let users = Table::<u64, User>::new(&cluster.client().await?, "users")?.version(1);
         let early_clone = users.clone();
         let by_mail = users.index("mail", |user| user.mail.clone())?;
         assert_invalid(early_clone.unique_index("mail", |user| user.age), "is declared twice");
@@ -201,14 +199,14 @@ fn a_transaction_of_another_namespace_is_rejected() {
 fn a_row_can_have_any_number_of_index_values() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let posts = Table::<u64, (Option<u8>, Vec<(u8, u8)>)>::new(&client, "posts")?;
+        let posts = Table::<u64, (Option<u8>, Vec<(u8, u8)>)>::new(&client, "posts")?.version(1);
         let by_rank = posts.unique_multi_index("rank", |post| post.0)?;
         let by_tag = posts.multi_index("tag", |post| post.1.clone())?;
         posts.put(&1, &(None, vec![(1, 1), (1, 1), (2, 1)])).await?;
         posts.put(&2, &(None, vec![(1, 0)])).await?;
         assert_eq!(keys(by_tag.prefix(1)).await?, [2, 1]);
         posts.put(&1, &(Some(5), vec![(2, 1), (3, 1)])).await?;
-        assert_eq!((keys(by_tag.range(..)).await?, keys(by_rank.range(..)).await?), (vec![2, 1, 1], vec![1]));
+        assert_eq!((keys(by_tag.range(..)).await?, keys(by_rank.range(..)).await?), (vec![2, 1], vec![1]));
         assert_eq!(posts.put(&2, &(Some(5), vec![])).await.unwrap_err().kind(), ErrorKind::ConditionFailed);
         assert_eq!(rows(&client, "posts/.index/").await?.len(), 4);
         Ok(())
@@ -221,7 +219,7 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
     Cluster::builder().boundaries(["users/.rows/"]).run(|cluster| async move {
         let client = cluster.client().await?;
         let Schema { users, by_mail, .. } = schema(&client)?;
-        let unaware = Table::<u64, User>::new(&client, "users")?;
+        let unaware = Table::<u64, User>::new(&client, "users")?.plain();
         let check = async || by_mail.check().await.map(|all| all.into_iter().map(|one| (one.kind, one.key)).collect::<Vec<_>>());
         for (id, mail) in [(1, "a"), (2, "b"), (3, "c")] {
             users.put(&id, &user(mail, 1)).await?;
@@ -240,7 +238,7 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
         assert_eq!(keys(by_mail.range(..).limit(1)).await?, [3]);
         users.put(&6, &user("a", 1)).await?;
 
-        assert_invalid(by_mail.rebuild().await, "the row 5 of the table `users` cannot be decoded");
+        assert_undecodable(by_mail.rebuild().await, "the row 5 of the table `users` cannot be decoded");
         assert_eq!(check().await?, [(Invalid, Some(5)), (Duplicate, Some(4))]);
         users.put(&5, &user("e", 1)).await?;
         assert_eq!(by_mail.rebuild().await.unwrap_err().kind(), ErrorKind::ConditionFailed);
@@ -255,8 +253,9 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
 fn many_rows_and_large_rows_are_read_in_pages() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
-        let table = Table::<u64, _>::with_codec(&client, "t", Plain)?;
+        let table = Table::<u64, _>::with_codec(&client, "t", Plain)?.version(1);
         let by_size = table.index("size", Vec::len)?;
+        table.upgrade(|_, row| Ok(row)).await?;
         client.write((0..1100).fold(WriteBatch::new(), |batch, id| batch.put(table.stored_key(&id), "x"))).await?;
         assert_eq!(by_size.check().await?.len(), 1000);
         assert_eq!((by_size.rebuild().await?, by_size.rebuild().await?), (1100, 0));

@@ -8,7 +8,6 @@ use futures::future::try_join_all;
 use kontiki::testing::dice::Dice;
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, Error, ErrorKind};
-use kontiki_recipes::Table;
 use tokio::time::sleep;
 
 use super::index::{Schema, User, schema, swap, user};
@@ -50,8 +49,9 @@ async fn write(cluster: &Cluster, name: &str, done: &Cell<bool>) -> Outcome<usiz
 
 /// Builds the index by age, and then checks both indexes until `done`.
 async fn rebuild_and_read(client: &Client, done: &Cell<bool>) -> Outcome<()> {
-    let Schema { by_mail, by_age, .. } = schema(client)?;
+    let Schema { users, by_mail, by_age } = schema(client)?;
     while tolerate(by_age.rebuild().await)?.is_none() {}
+    while tolerate(users.upgrade(|_, user| Ok(user)).await)?.is_none() {}
     while !done.get() {
         assert_eq!(tolerate(by_mail.check().await)?.unwrap_or_default(), []);
         assert_eq!(tolerate(by_age.check().await)?.unwrap_or_default(), []);
@@ -85,11 +85,12 @@ async fn split_and_kill(cluster: &Cluster, client: &Client, done: &Cell<bool>) -
 
 async fn scenario(cluster: Cluster) -> Outcome<()> {
     let client = cluster.client().await?;
-    let before = Table::<u64, User>::new(&client, "users")?;
-    before.unique_index("mail", |user| user.mail.clone())?;
+    let before = schema(&client)?.users;
     for id in 0..ROWS {
         before.put(&id, &user(&format!("old{id}"), 1)).await?;
     }
+    client.delete_range("users/.index/age/", "users/.index/age0").await?;
+    client.delete("users/.schema").await?;
     let mut mirror = before.mirror().await?;
     let done = Cell::new(false);
     let writers = try_join_all(["a", "b", "c", "d"].map(|name| write(&cluster, name, &done)));
@@ -99,7 +100,7 @@ async fn scenario(cluster: Cluster) -> Outcome<()> {
 
     let mut stored = BTreeMap::new();
     let mut expected = BTreeMap::new();
-    for row in rows(&client, "users/").await? {
+    for row in rows(&client, "users/").await?.into_iter().filter(|row| row.key != "users/.schema") {
         let Some(id) = row.key.strip_prefix(b"users/.rows/") else {
             stored.insert(row.key.to_vec(), row.value.to_vec());
             continue;

@@ -13,6 +13,7 @@ mod queue_delays;
 mod queue_waits;
 mod registry;
 mod rollout;
+mod row_calls;
 mod table;
 mod versions;
 mod watched;
@@ -49,6 +50,16 @@ fn text(bytes: &[u8]) -> String {
 
 #[track_caller]
 fn assert_invalid<T: std::fmt::Debug>(result: Result<T, Error>, says: &str) {
+    assert_fails(result, ErrorKind::Invalid, says);
+}
+
+#[track_caller]
+fn assert_undecodable<T: std::fmt::Debug>(result: Result<T, Error>, says: &str) {
+    assert_fails(result, ErrorKind::Undecodable, says);
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, says: &str) {
     let error = result.expect_err(says);
-    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(says), "{error:?}");
+    assert!(error.kind() == kind && error.to_string().contains(says), "{error:?}");
 }

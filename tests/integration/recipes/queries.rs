@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
+use kontiki::testing::dice::Dice;
 use kontiki::testing::{Cluster, Machine, Outcome};
 use kontiki::{Client, Error, WatchOptions, WriteBatch};
 use kontiki_recipes::{Codec, CodecError, Index, SchemaError, Table};
@@ -14,7 +16,8 @@ use tokio::time::sleep;
 
 use super::index::{Schema, schema, user};
 use super::table::keys;
-use super::{SECOND, assert_invalid, rows};
+use super::versions::on_one_node;
+use super::{SECOND, assert_invalid, assert_undecodable, rows};
 
 /// Sessions with a lower deadline have expired.
 const NOW: u64 = 1_000_000;
@@ -62,21 +65,20 @@ async fn fill(client: &Client, table: &Table<u64, u64>, ids: Range<u64>) -> Resu
 }
 
 #[test]
-fn a_count_equals_the_length_of_a_fetch_and_decodes_no_unchanged_row() {
+fn a_count_equals_the_length_of_a_fetch() {
     Cluster::builder().nodes(1).boundaries(["sessions/.rows/"]).run(|cluster| async move {
         let client = cluster.client().await?;
-        let Sessions { table, by_deadline, decoded } = sessions(&client)?;
+        let Sessions { table, by_deadline, .. } = sessions(&client)?;
         assert_eq!((table.range(..).count().await?, by_deadline.range(..).count().await?), (0, 0));
         fill(&client, &table, 0..1100).await?;
 
-        decoded.store(0, Relaxed);
         assert_eq!((table.range(..).count().await?, by_deadline.range(..).count().await?), (1100, 1100));
         assert_eq!(table.range(..50).after(9).count().await?, 40);
         assert_eq!(by_deadline.range(..50).reverse().limit(7).count().await?, 7);
-        assert_eq!(decoded.load(Relaxed), 0);
 
-        // These writes leave stale entries.
-        client.write(WriteBatch::new().delete(table.stored_key(&1)).put(table.stored_key(&2), "77")).await?;
+        // These writes leave stale entries. One has the version of its row, as after a restore.
+        let entry = WriteBatch::new().put("sessions/.index/deadline/\x15\x02\x15\x02", "\x15\x02");
+        client.write(entry.delete(table.stored_key(&1)).put(table.stored_key(&2), "77")).await?;
         assert_eq!((by_deadline.range(..10).count().await?, keys(by_deadline.range(..10)).await?.len()), (8, 8));
 
         let counted = client.transact(async |tx| {
@@ -94,7 +96,7 @@ fn a_count_equals_the_length_of_a_fetch_and_decodes_no_unchanged_row() {
 fn many_rows_are_read_in_the_time_of_one() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
-        let table = Table::<u64, u64>::new(&client, "numbers")?;
+        let table = Table::<u64, u64>::new(&client, "numbers")?.plain();
         fill(&client, &table, 0..200).await?;
         assert_eq!(table.get_many(&[7, 900, 3, 7]).await?, [Some(7), None, Some(3), Some(7)]);
         assert!(table.get_many(&Vec::<u64>::new()).await?.is_empty());
@@ -141,12 +143,12 @@ fn a_delete_removes_the_selected_rows_and_their_entries() {
         // Row 2 has left the selection without its entry, and the delete cannot tell whether row 3 has.
         client.put(users.stored_key(&2), r#"{"mail":"2@example.com","age":50}"#).await?;
         client.put(users.stored_key(&3), "damaged").await?;
-        assert_invalid(by_age.range(..6).delete().await, "the row 3 of the table `users` cannot be decoded");
+        assert_undecodable(by_age.range(..6).delete().await, "the row 3 of the table `users` cannot be decoded");
         assert_eq!(users.range(..).count().await?, 3);
         assert_eq!(users.range(3..).delete().await?, 2);
         assert_eq!(keys(users.range(..)).await?, [2]);
 
-        let plain = Table::<u64, u64>::new(&client, "plain")?;
+        let plain = Table::<u64, u64>::new(&client, "plain")?.plain();
         fill(&client, &plain, 0..1500).await?;
         assert_eq!(plain.range(5..).reverse().delete().await?, 1495);
         assert_eq!(plain.range(..).limit(2).delete().await?, 2);
@@ -169,13 +171,75 @@ fn a_delete_shrinks_its_transactions_to_their_limits_and_obeys_versions() {
         let unfinished = newer.index("value", |value| *value)?.range(..).delete().await.unwrap_err();
         assert_eq!(SchemaError::of(&unfinished), Some(SchemaError::UnfinishedIndex));
 
-        // Each row is selected 20 times, and deleting all of them takes more operations than one write may have.
+        // Each row has 20 entries, and deleting all of them takes more operations than one write may have.
         assert_eq!(by_tag.range(..).delete().await?, 220);
         assert_eq!(rows(&client, "tagged/.index/").await?, []);
 
         table.put(&1, &1).await?;
         newer.upgrade(|_, value| Ok(value)).await?;
         assert_eq!(SchemaError::of(&table.range(..).delete().await.unwrap_err()), Some(SchemaError::Outdated));
+        Ok(())
+    });
+}
+
+#[test]
+fn all_ends_of_a_query_select_the_same_rows() {
+    on_one_node(|client| async move {
+        let trips = Table::<u64, Vec<u64>>::new(&client, "trips")?.version(1);
+        let by_day = trips.multi_index("day", Vec::clone)?;
+        let mut dice = Dice::of(1, "queries");
+
+        for _ in 0..12 {
+            let mut model = Vec::new();
+            for id in 0..8 {
+                let days: Vec<_> = (0..dice.below(4)).map(|_| dice.below(12)).collect();
+                trips.put(&id, &days).await?;
+                model.extend(days.into_iter().map(|day| (day, id)));
+            }
+
+            let days = dice.below(4)..6 + dice.below(6);
+            let limit = 1 + dice.below(8);
+            let is_reversed = dice.chance(1, 2);
+            let query = || {
+                let query = by_day.range(days.clone()).limit(limit);
+                if is_reversed { query.reverse() } else { query }
+            };
+            model.retain(|(day, _)| days.contains(day));
+            model.sort_by(|a, b| if is_reversed { b.cmp(a) } else { a.cmp(b) });
+            let mut seen = BTreeSet::new();
+            let expected: Vec<_> = model.iter().map(|(_, id)| *id).filter(|id| seen.insert(*id)).take(limit as usize).collect();
+
+            let mut paged = Vec::new();
+            let mut cursor = None;
+            loop {
+                let page = query().page(2, cursor).await?;
+                paged.extend(page.rows.into_iter().map(|(id, _)| id));
+                let Some(next) = page.next else { break };
+                cursor = Some(next.to_string().parse()?);
+            }
+            let streamed: Vec<_> = query().stream().map_ok(|(id, _)| id).try_collect().await?;
+            assert_eq!([&keys(query()).await?, &streamed, &paged], [&expected; 3]);
+            assert_eq!([query().count().await?, query().delete().await?], [expected.len() as u64; 2]);
+            assert_eq!(keys(trips.range(..)).await?, Vec::from_iter((0..8).filter(|id| !expected.contains(id))));
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_cursor_outlives_its_row_and_fits_only_its_query() {
+    on_one_node(|client| async move {
+        let Sessions { table, by_deadline, .. } = sessions(&client)?;
+        fill(&client, &table, 0..4).await?;
+        let cursor = table.range(..).page(2, None).await?.next;
+        table.delete(&1).await?;
+        let last = table.range(..).page(2, cursor.clone()).await?;
+        assert_eq!((last.rows, last.next), (vec![(2, 2), (3, 3)], None));
+
+        assert_invalid(table.range(..).reverse().page(2, cursor.clone()).await, "from another query");
+        assert_invalid(table.range(..9).page(2, cursor.clone()).await, "from another query");
+        assert_invalid(by_deadline.range(..).page(2, cursor).await, "from another query");
+        assert_invalid(table.range(..).page(0, None).await, "would never advance");
         Ok(())
     });
 }

@@ -5,12 +5,12 @@ use std::ops::Bound;
 use futures::StreamExt as _;
 use kontiki::testing::{Cluster, Machine};
 use kontiki::{Error, ErrorKind, NamespaceChange, QuotaChange};
-use kontiki_recipes::{Codec, CodecError, Query, Table, TableEvent, TableStream, TableUpdate};
+use kontiki_recipes::{Codec, CodecError, Query, Table, TableEvent, TableNeedsVersion, TableStream, TableUpdate, UndecodableRow};
 use tokio::time::sleep;
 
-use super::{SECOND, TTL, assert_invalid, rows};
+use super::{SECOND, TTL, assert_invalid, assert_undecodable, rows};
 
-pub(crate) async fn keys<K: 'static, V: 'static>(query: Query<K, V>) -> Result<Vec<K>, Error> {
+pub(crate) async fn keys<K: 'static, V: 'static, Order>(query: Query<K, V, Order>) -> Result<Vec<K>, Error> {
     Ok(query.fetch().await?.into_iter().map(|(key, _)| key).collect())
 }
 
@@ -28,7 +28,7 @@ async fn changes(watch: &mut TableStream<TableUpdate<u64, u64>>) -> Result<Table
 fn ranges_follow_the_order_of_typed_keys() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let squares = Table::<i64, i64>::new(&client, "squares")?;
+        let squares = Table::<i64, i64>::new(&client, "squares")?.plain();
         for key in [10, -300, 9, 255, 256, -1] {
             squares.put(&key, &(key * key)).await?;
         }
@@ -50,7 +50,7 @@ fn ranges_follow_the_order_of_typed_keys() {
         assert_eq!(seen.await?, [(-1, 1), (2, 4)]);
         assert_eq!(keys(squares.range(-1..100)).await?, [-1, 2]);
 
-        let orders = Table::<(String, u64), ()>::new(&client, "orders")?;
+        let orders = Table::<(String, u64), ()>::new(&client, "orders")?.version(1);
         for (customer, number) in [("ann", 10), ("ann", 9), ("anna", 1), ("ann\0", 2)] {
             orders.put(&(customer.to_owned(), number), &()).await?;
         }
@@ -64,7 +64,7 @@ fn ranges_follow_the_order_of_typed_keys() {
 fn names_cannot_overlap() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let open = |name: &str| Table::<u64, String>::new(&client, name);
+        let open = |name: &str| Table::<u64, String>::new(&client, name).map(TableNeedsVersion::plain);
         assert_invalid(open(""), "the table name is empty");
         assert_invalid(open("a/.rows/b"), "contains `/.`");
         assert_invalid(open(&"a".repeat(1025)), "is 1025, the limit is 1024");
@@ -83,22 +83,24 @@ fn names_cannot_overlap() {
 fn a_row_that_does_not_decode_is_an_error_that_names_its_key() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let rates = Table::<String, f64>::new(&client, "rates")?;
+        let rates = Table::<String, f64>::new(&client, "rates")?.version(1);
         assert_invalid(rates.put("nan", &f64::NAN).await, r#"the row "nan" of the table `rates` cannot be encoded"#);
         rates.put("good", &1.5).await?;
         client.put(rates.stored_key("bad"), "fast").await?;
         client.put("rates/.rows/plain", "1").await?;
 
         let says = r#"the row "bad" of the table `rates` cannot be decoded"#;
-        assert_invalid(rates.get("bad").await, says);
-        assert_invalid(rates.range(..).fetch().await, says);
+        assert_undecodable(rates.get("bad").await, says);
+        assert_undecodable(rates.range(..).fetch().await, says);
+        let error = rates.get("bad").await.unwrap_err();
+        assert_eq!(UndecodableRow::of(&error).map(UndecodableRow::stored_key), Some(&rates.stored_key("bad").into()));
         let streamed: Vec<_> = rates.range(..).stream().collect().await;
         let [bad, good, plain] = streamed.try_into().expect("three rows");
-        assert_invalid(bad, says);
+        assert_undecodable(bad, says);
         assert_eq!(good?, ("good".to_owned(), 1.5));
-        assert_invalid(plain, "rates/.rows/plain");
+        assert_undecodable(plain, "rates/.rows/plain");
         let mirror = rates.mirror().await?;
-        assert_invalid(mirror.get("bad"), says);
+        assert_undecodable(mirror.get("bad"), says);
         assert_eq!(mirror.get("good")?, Some(1.5));
         Ok(())
     });
@@ -121,16 +123,20 @@ impl Codec<Vec<u8>> for Plain {
 fn the_stored_bytes_never_change() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let users = Table::<u64, (String, u8)>::new(&client, "users")?;
+        let users = Table::<u64, (String, u8)>::new(&client, "users")?.version(1);
         users.unique_index("name", |user| user.0.clone())?;
         users.index("age", |user| user.1)?;
         users.put(&7, &("anna".to_owned(), 30)).await?;
-        Table::<(String, i32), _>::with_codec(&client, "raw", Plain)?.put(&("k".to_owned(), -1), &vec![0, 255]).await?;
-        let golden: [(&[u8], &[u8]); 4] = [
+        Table::<(String, i32), _>::with_codec(&client, "raw", Plain)?.plain().put(&("k".to_owned(), -1), &vec![0, 255]).await?;
+        let golden: [(&[u8], &[u8]); 5] = [
             (b"raw/.rows/\x02k\x00\x13\xfe", b"\x00\xff"),
             (b"users/.index/age/\x15\x1e\x15\x07", b"\x15\x07"),
             (b"users/.index/name/\x02anna\x00", b"\x15\x07"),
             (b"users/.rows/\x15\x07", br#"["anna",30]"#),
+            (
+                b"users/.schema",
+                br#"{"min_version":0,"version":1,"indexes":{"age":{"unique":false,"finished":true},"name":{"unique":true,"finished":true}}}"#,
+            ),
         ];
         let stored = rows(&client, "").await?;
         assert_eq!(stored.iter().map(|row| (&row.key[..], &row.value[..])).collect::<Vec<_>>(), golden);
@@ -142,14 +148,14 @@ fn the_stored_bytes_never_change() {
 fn a_watch_delivers_rows_changes_and_expiry_and_resumes() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let table = Table::<u64, u64>::new(&client, "t")?;
+        let table = Table::<u64, u64>::new(&client, "t")?.version(1);
         table.put(&1, &10).await?;
         let mut watch = table.watch();
         let first = changes(&mut watch).await?;
         assert!(first.restarts && matches!(first.events[..], [Ok(TableEvent { key: 1, value: Some(10), .. })]), "{first:?}");
         client.put(table.stored_key(&2), "two").await?;
         let mut bad = changes(&mut watch).await?;
-        assert_invalid(bad.events.remove(0), "the row 2 of");
+        assert_undecodable(bad.events.remove(0), "the row 2 of");
 
         table.put_for(TTL, &1, &11).await?;
         assert!(matches!(changes(&mut watch).await?.events[..], [Ok(TableEvent { key: 1, value: Some(11), .. })]));
@@ -172,7 +178,7 @@ fn a_watch_delivers_rows_changes_and_expiry_and_resumes() {
 fn a_mirror_shows_whole_transactions_and_outlasts_the_retained_history() {
     Cluster::builder().options(|options| options.history.retention_ms = 3000).run(|cluster| async move {
         let client = cluster.client().await?;
-        let table = Table::<u64, i64>::new(&client, "t")?;
+        let table = Table::<u64, i64>::new(&client, "t")?.version(1);
         client.split_at(table.stored_key(&2)).await?;
         let mut mirror = table.mirror().await?;
         for amount in 1..=5 {
@@ -186,7 +192,7 @@ fn a_mirror_shows_whole_transactions_and_outlasts_the_retained_history() {
 
         cluster.isolate(Machine::Test).await?;
         let meanwhile = cluster.on(1, |node| async move {
-            let table = Table::<u64, i64>::new(&node.client(), "t")?;
+            let table = Table::<u64, i64>::new(&node.client(), "t")?.version(1);
             table.delete(&1).await?;
             for second in 1..=20 {
                 sleep(SECOND).await;
@@ -207,7 +213,7 @@ fn a_mirror_shows_whole_transactions_and_outlasts_the_retained_history() {
 fn the_mirror_of_a_deleted_namespace_returns_an_error() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let table = Table::<u64, u64>::new(&client.create_namespace("shop", QuotaChange::default()).await?, "t")?;
+        let table = Table::<u64, u64>::new(&client.create_namespace("shop", QuotaChange::default()).await?, "t")?.version(1);
         table.put(&1, &1).await?;
         let mut mirror = table.mirror().await?;
         client.change_namespace(NamespaceChange::Delete { name: "shop".to_owned(), now: false }).await?;

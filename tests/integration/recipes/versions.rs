@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::index::{User, schema, swap, user};
 use super::table::{Plain, keys};
-use super::{SECOND, TTL, assert_invalid, rows, until_rows};
+use super::{SECOND, TTL, assert_invalid, assert_undecodable, rows, until_rows};
 
 pub(super) fn on_one_node<R: Future<Output = Outcome> + 'static>(test: fn(Client) -> R) {
     Cluster::builder().nodes(1).run(move |cluster| async move { test(cluster.client().await?).await });
@@ -26,7 +26,7 @@ fn cause<T>(result: Result<T, Error>) -> Option<SchemaError> {
 }
 
 #[test]
-fn every_kind_of_rewrite_keeps_unknown_fields() {
+fn only_an_upgrade_removes_unknown_fields() {
     on_one_node(|client| async move {
         let old = Table::<u64, User>::new(&client, "t")?.version(1);
         let new = Table::<u64, Value>::new(&client, "t")?.version(2);
@@ -34,13 +34,18 @@ fn every_kind_of_rewrite_keeps_unknown_fields() {
         new.put(&1, &banned(1)).await?;
         old.put(&2, &user("a", 2)).await?;
         old.put(&1, &user("a", 3)).await?;
-        client.transact(async |tx| swap(tx, &old, 1, 2).await).await?;
-        assert_eq!(new.get(&1).await?, Some(banned(2)));
-        Watched::<User>::new(&client, old.stored_key(&1)).await?.keep_unknown_fields().update(|user| user.age = 4).await?;
+        let swapped = client.transact(async |tx| swap(tx, &old, 1, 2).await).await;
+        assert_eq!(cause(swapped.clone()), Some(SchemaError::NewerRow));
+        assert_invalid(swapped, "the row 1 of the table `t` has content at `.banned`");
+
+        Watched::<User>::new(&client, old.stored_key(&1)).await?.update(|user| user.age = 4).await?;
         old.put_for(TTL, &1, &user("a", 5)).await?;
         old.put_keeping_ttl(&1, &user("a", 6)).await?;
-        assert_eq!(old.upgrade(|_, user| Ok(User { age: user.age + 1, ..user })).await?, 2);
+        old.update(&1, |user| user.age += 1).await?;
         assert_eq!(new.get(&1).await?, Some(banned(7)));
+
+        assert_eq!(old.upgrade(|_, user| Ok(user)).await?, 1);
+        assert_eq!(new.get(&1).await?, Some(json!({"mail": "a", "age": 7})));
         // The upgrade has kept the TTL.
         until_rows(&client, "t/.rows/", 1).await.map(drop)
     });
@@ -132,7 +137,7 @@ fn an_upgrade_stops_at_a_bad_row_and_resumes_there() {
 
         assert_eq!(cause(by_n.get(&1).await), Some(SchemaError::UnfinishedIndex));
         let upgrade = || table.upgrade(|_, n| if n == 0 { Err("zero".into()) } else { Ok(n * 10) });
-        assert_invalid(upgrade().await, "the row 3 of the table `t` cannot be decoded");
+        assert_undecodable(upgrade().await, "the row 3 of the table `t` cannot be decoded");
 
         let golden: [&[u8]; 2] = [
             br#"{"min_version":2,"version":2,"indexes":{"n":{"unique":true,"finished":false}}}"#,
@@ -216,8 +221,9 @@ fn a_dead_upgrade_pauses_only_one_write() {
 fn mistakes_with_versions_are_named() {
     on_one_node(|client| async move {
         assert_invalid(numbers(&client, 0)?.put(&1, &1).await, "versions start at 1");
-        assert_invalid(numbers(&client, 1)?.version(2).put(&1, &1).await, "clones share one version");
-        assert_invalid(Table::<u64, u64>::new(&client, "t")?.upgrade(|_, n| Ok(n)).await, "has no version");
+        let plain = Table::<u64, u64>::new(&client, "t")?.plain();
+        assert_invalid(plain.upgrade(|_, n| Ok(n)).await, "is plain, so it cannot have an upgrade");
+        assert_invalid(plain.index("n", |n| *n), "is plain, so it cannot have an index");
         client.put("t/.schema", "{}").await?;
         assert_invalid(numbers(&client, 1)?.put(&1, &1).await, "`t/.schema` is not a schema record");
         Ok(())
@@ -225,14 +231,14 @@ fn mistakes_with_versions_are_named() {
 }
 
 #[test]
-fn a_put_without_a_version_indexes_a_row_that_is_older_than_the_index() {
+fn a_put_indexes_a_row_that_is_older_than_the_index() {
     on_one_node(|client| async move {
-        let unaware = Table::<u64, User>::new(&client, "users")?;
+        let unaware = Table::<u64, User>::new(&client, "users")?.plain();
         let indexed = schema(&client)?;
         unaware.put(&1, &user("a", 1)).await?;
         unaware.put(&2, &user("a", 1)).await?;
         indexed.users.put(&1, &user("a", 1)).await?;
-        assert_eq!((keys(indexed.by_mail.find("a")).await?, keys(indexed.by_age.find(&1)).await?), (vec![1], vec![1]));
+        assert_eq!(rows(&client, "users/.index/").await?.len(), 2);
         assert!(UniqueViolation::of(&indexed.users.put(&2, &user("a", 1)).await.unwrap_err()).is_some());
         Ok(())
     });

@@ -6,7 +6,7 @@ use kontiki_recipes::Watched;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{SECOND, assert_invalid};
+use super::{SECOND, assert_invalid, assert_undecodable};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Limits {
@@ -24,9 +24,9 @@ fn the_last_good_value_stays_through_wrong_values_and_outages() {
         client.put("limits", r#"{"rate": "fast"}"#).await?;
         assert!(timeout(SECOND, limits.changed()).await.is_err());
         assert_eq!(limits.get().rate, 1.0);
-        assert_invalid(limits.problem().map_or(Ok(()), Err), "expected f64 at line 1");
-        assert_invalid(Watched::<Limits>::new(&client, "limits").await, "is not the JSON");
-        assert_invalid(limits.update(|_| {}).await, "is not the JSON");
+        assert_undecodable(limits.problem().map_or(Ok(()), Err), "expected f64 at line 1");
+        assert_undecodable(Watched::<Limits>::new(&client, "limits").await, "is not the JSON");
+        assert_undecodable(limits.update(|_| {}).await, "is not the JSON");
         client.delete("limits").await?;
         assert!(timeout(SECOND, limits.changed()).await.is_err());
         assert_invalid(limits.problem().map_or(Ok(()), Err), "has no value");

@@ -61,23 +61,6 @@ struct Shop {
 }
 
 impl Shop {
-    /// Campaigns for leadership, takes orders while this process is the leader, and then campaigns again.
-    async fn lead(&self) -> Result<(), JobError> {
-        loop {
-            let led = async {
-                let term = self.election.campaign(self.name.clone()).await?;
-                tokio::select! {
-                    taken = self.take_orders(&term) => taken,
-                    () = term.lost() => Ok(()),
-                }
-            };
-            if let Err(error) = led.await {
-                eprintln!("{} does not lead: {error}", self.name);
-                sleep(Duration::from_secs(1)).await;
-            }
-        }
-    }
-
     /// Numbers the orders and queues them. Each write is conditional on `term`, so a former leader cannot assign a number twice.
     async fn take_orders(&self, term: &Term) -> Result<(), JobError> {
         for order in taken(&self.client).await? + 1.. {
@@ -133,7 +116,7 @@ async fn run() -> Result<(), JobError> {
     let _till = registry.register("till", Instance::at(grpc)).await?;
     let _page = registry.register("shop-page", Instance::at(http)).await?;
     tokio::try_join!(
-        shop.lead(),
+        shop.election.while_leading(name.clone(), async |term| shop.take_orders(term).await),
         async { Ok(shop.orders.work(8, async |job| shop.serve(job).await).await?) },
         till::serve(grpc_port, name.clone(), shop.menu.clone()),
         page::serve(http_port, &shop, &registry),

@@ -55,7 +55,7 @@ impl<K, V: 'static> Typed<K, V> {
     }
 
     pub(super) fn key(&self, key: &[u8]) -> Result<K, Error> {
-        panics::catch(|| (self.decode_key)(&self.raw.rows, key)).map_err(|why| self.raw.undecodable(key, &why))?
+        guarded(|| Ok((self.decode_key)(&self.raw.rows, key)?)).map_err(|why| self.raw.undecodable(key, &why))
     }
 
     pub(super) fn value(&self, key: &[u8], value: &[u8]) -> Result<V, Error> {

@@ -20,12 +20,21 @@ use super::read::PAGE_KEYS_MAX;
 /// The maximum number of rows in a transaction. It shrinks after a conflict, or if the rows exceed a limit of transactions.
 const BATCH_ROWS_MAX: usize = 256;
 
+/// A row that the scan has found.
+struct Found {
+    row_key: Bytes,
+    /// The key of the index entry, or that of the row again.
+    at: Bytes,
+}
+
 struct Deletion<'a> {
     table: &'a RawTable,
     index: Option<&'a RawIndex>,
     selection: Span,
     batch_rows: usize,
     deleted: u64,
+    /// The number of rows that were kept because they do not decode. They count towards the limit, as they do in a stream.
+    kept: u64,
     /// The error for the first row that was kept because its indexed value is unknown.
     undecodable: Mutex<Option<Error>>,
 }
@@ -34,7 +43,7 @@ impl RawTable {
     /// Deletes the rows in `selection`, or those that its index entries point to. Returns their number.
     pub(super) fn delete_all<'a>(&'a self, index: Option<&'a RawIndex>, selection: Span) -> BoxFuture<'a, Result<u64, Error>> {
         let undecodable = Mutex::new(None);
-        Deletion { table: self, index, selection, batch_rows: BATCH_ROWS_MAX, deleted: 0, undecodable }.run().boxed()
+        Deletion { table: self, index, selection, batch_rows: BATCH_ROWS_MAX, deleted: 0, kept: 0, undecodable }.run().boxed()
     }
 }
 
@@ -59,9 +68,9 @@ impl Deletion<'_> {
             }
 
             let table = self.table;
-            let row_key = |found: Row| if self.index.is_some() { table.target(&found) } else { found.key };
-            let keys: Vec<_> = page.into_iter().map(row_key).collect();
-            self.delete_page(&keys).await?;
+            let row_key = |found: &Row| if self.index.is_some() { table.target(found) } else { found.key.clone() };
+            let found: Vec<_> = page.into_iter().map(|found| Found { row_key: row_key(&found), at: found.key }).collect();
+            self.delete_page(&found).await?;
         }
 
         self.undecodable.into_inner().map_or(Ok(self.deleted), Err)
@@ -69,7 +78,7 @@ impl Deletion<'_> {
 
     /// Returns the number of rows that the query's limit still allows.
     fn wanted(&self) -> u64 {
-        self.selection.limit - self.deleted
+        self.selection.limit - self.deleted - self.kept
     }
 
     async fn scan(&self, span: &Span, limit: u64) -> Result<Vec<Row>, Error> {
@@ -88,13 +97,14 @@ impl Deletion<'_> {
         Ok(())
     }
 
-    async fn delete_page(&mut self, mut keys: &[Bytes]) -> Result<(), Error> {
+    async fn delete_page(&mut self, mut keys: &[Found]) -> Result<(), Error> {
         while self.wanted() > 0 && !keys.is_empty() {
             let batch_rows = self.wanted().min(self.batch_rows as u64) as usize;
             let (batch, rest) = keys.split_at(keys.len().min(batch_rows));
             match self.delete_batch(batch).await {
-                Ok(deleted) => {
+                Ok((deleted, kept)) => {
                     self.deleted += deleted;
+                    self.kept += kept;
                     self.batch_rows = (self.batch_rows + self.batch_rows.div_ceil(2)).min(BATCH_ROWS_MAX);
                     keys = rest;
                 }
@@ -107,49 +117,54 @@ impl Deletion<'_> {
         Ok(())
     }
 
-    /// Deletes rows atomically. A conflict of several rows is returned instead of retried, so that the next batch can be smaller.
-    async fn delete_batch(&self, keys: &[Bytes]) -> Result<u64, Error> {
-        if self.table.writes_blindly()? {
-            return self.delete_blindly(keys).await;
-        }
+    /// Deletes rows atomically, and returns the numbers of deleted and of undecodable rows. A conflict of several rows is returned
+    /// instead of retried, so that the next batch can be smaller.
+    async fn delete_batch(&self, keys: &[Found]) -> Result<(u64, u64), Error> {
+        let Some(version) = self.table.version()? else { return Ok((self.delete_blindly(keys).await?, 0)) };
 
         let first_run = Mutex::new(Some(()));
         let deleted = self.table.client.transact(async |tx| {
             if first_run.lock().take().is_none() && keys.len() > 1 {
                 return Err(Error::new(ErrorKind::Conflict, "writers have changed the rows that were about to be deleted"));
             }
-            self.delete_in(tx, keys).await
+            self.delete_in(tx, version, keys).await
         });
         deleted.await
     }
 
     /// Deletes rows that have no index entries, and that only their keys select.
-    async fn delete_blindly(&self, keys: &[Bytes]) -> Result<u64, Error> {
-        let batch = keys.iter().cloned().fold(WriteBatch::new(), WriteBatch::delete);
+    async fn delete_blindly(&self, keys: &[Found]) -> Result<u64, Error> {
+        let batch = keys.iter().fold(WriteBatch::new(), |batch, found| batch.delete(found.row_key.clone()));
         let results = self.table.client.write(batch).await?.results;
         Ok(results.iter().filter(|result| **result == OpResult::Deleted { existed: true }).count() as u64)
     }
 
-    async fn delete_in(&self, tx: &mut Transaction, keys: &[Bytes]) -> Result<u64, Error> {
+    async fn delete_in(&self, tx: &mut Transaction, version: u32, found: &[Found]) -> Result<(u64, u64), Error> {
         let table = self.table;
-        let version = table.version()?;
-        let schema_key = version.map(|_| table.schema_key.clone());
-        let rows = tx.batch_get(keys.iter().cloned().chain(schema_key).collect()).await?;
-        if let Some(version) = version {
-            table.admit(tx, version).await?;
-        }
+        let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
+        let rows = tx.batch_get([&keys[..], std::slice::from_ref(&table.schema_key)].concat()).await?;
+        table.admit(tx, version).await?;
 
-        // An index with several values for each row may name a row twice.
         let mut doomed = BTreeSet::new();
+        let mut kept = 0;
         let mut edits = Vec::new();
-        for row in rows.into_iter().take(keys.len()).flatten() {
-            if self.selects(&row) && doomed.insert(row.key.clone()) {
-                edits.extend(table.edits(&row.key, Some(&row.value), None)?);
+        for (found, row) in found.iter().zip(rows) {
+            let Some(row) = row else { continue };
+            match self.index.map_or(Ok(true), |index| table.is_found_at(index, &self.selection, &row, &found.at)) {
+                Ok(true) => {
+                    edits.extend(table.edits(&row.key, Some(&row.value), None)?);
+                    doomed.insert(row.key);
+                }
+                Ok(false) => {}
+                Err(error) => {
+                    self.undecodable.lock().get_or_insert(error);
+                    kept += 1;
+                }
             }
         }
 
         // The rows that stay are likely to be those that writers are busy with.
-        for key in keys {
+        for key in &keys {
             if doomed.contains(key) { tx.delete(key.clone()) } else { tx.forget_read(key) }
         }
         for edit in table.prepare(tx, edits).await? {
@@ -157,18 +172,6 @@ impl Deletion<'_> {
                 table.apply(tx, edit);
             }
         }
-        Ok(doomed.len() as u64)
-    }
-
-    /// Returns whether the query selects a row that the scan has found, as that row is now.
-    fn selects(&self, row: &Row) -> bool {
-        let Some(index) = self.index else { return true };
-        match self.table.storable_entries(index, &row.key, &row.value) {
-            Ok(entries) => entries.iter().any(|entry| (&self.selection.start..&self.selection.end).contains(&entry)),
-            Err(error) => {
-                self.undecodable.lock().get_or_insert(error);
-                false
-            }
-        }
+        Ok((doomed.len() as u64, kept))
     }
 }

@@ -1,9 +1,8 @@
 //! The typed handles of indexes.
 
-use std::borrow::Borrow;
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::{Deref, RangeBounds};
+use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,12 +10,13 @@ use kontiki_client::{EncodeKey, Key, Transaction};
 use kontiki_types::Error;
 
 use super::codec::Typed;
+use super::key_like::{KeyLike, RangeLike};
 use super::layout::{RawIndex, Span};
-use super::query::Query;
+use super::query::{ByIndex, Query};
 use super::repair::{MismatchKind, RawMismatch};
 
 /// Finds the rows of a [`Table<K, V>`](crate::Table) by a value of type `I`. Results are ordered by that value, and then by
-/// key. A row appears once for each of its values that matches.
+/// key. A row with several matching values appears once, at the first of them.
 ///
 /// The table maintains the index even if this handle is dropped.
 pub struct Index<I, K, V> {
@@ -56,30 +56,27 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
     }
 
     /// Selects the rows that have this value.
-    pub fn find<Q: EncodeKey + ?Sized>(&self, value: &Q) -> Query<K, V>
-    where
-        I: Borrow<Q>,
-    {
+    pub fn find<Q: KeyLike<I> + ?Sized>(&self, value: &Q) -> Query<K, V, ByIndex> {
         self.prefix(value)
     }
 
     /// Selects the rows whose values are in a range.
-    pub fn range(&self, values: impl RangeBounds<I>) -> Query<K, V> {
-        Query::new(&self.table, Some(&self.raw), Span::range(&self.raw.entries, values))
+    pub fn range(&self, values: impl RangeLike<I>) -> Query<K, V, ByIndex> {
+        Query::new(&self.table, Some(&self.raw), Span::range(&self.raw.entries, &values))
     }
 
     /// Selects the rows whose indexed value is a tuple that starts with the given elements. Only whole elements match.
-    pub fn prefix(&self, elements: impl EncodeKey) -> Query<K, V> {
+    pub fn prefix(&self, elements: impl EncodeKey) -> Query<K, V, ByIndex> {
         Query::new(&self.table, Some(&self.raw), Span::prefix(&self.raw.entries.with(elements)))
     }
 
-    /// Adds missing index entries and deletes stale ones, and returns how many it corrected. Call it after all writers have
-    /// declared the index. It works page by page while writers continue, and can be cancelled or repeated at any time.
-    /// In a versioned table, only [`Table::upgrade`](crate::Table::upgrade) opens a new index for lookups.
+    /// Adds missing index entries and deletes stale ones, which writes to raw keys can leave, and returns how many it corrected.
+    /// It works page by page while writers continue, and can be cancelled or repeated at any time. Only
+    /// [`Table::upgrade`](crate::Table::upgrade) opens an unfinished index for lookups.
     ///
     /// If some rows cannot be indexed, it completes all others and then returns the error for the first such row:
     /// `ErrorKind::ConditionFailed` for a duplicate in a unique index, `Conflict` for a row that changed during every attempt,
-    /// and otherwise `Invalid`. [`Index::check`] lists such rows.
+    /// and otherwise `Undecodable` or `Invalid`. [`Index::check`] lists such rows.
     pub async fn rebuild(&self) -> Result<u64, Error> {
         self.table.raw.rebuild(&self.raw).await
     }
@@ -96,19 +93,13 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
 
 impl<I: EncodeKey, K: 'static, V: 'static> UniqueIndex<I, K, V> {
     /// Reads the row that has this value, with linearizable consistency.
-    pub async fn get<Q: EncodeKey + ?Sized>(&self, value: &Q) -> Result<Option<(K, V)>, Error>
-    where
-        I: Borrow<Q>,
-    {
+    pub async fn get<Q: KeyLike<I> + ?Sized>(&self, value: &Q) -> Result<Option<(K, V)>, Error> {
         let row = self.table.raw.owner(&self.raw, &self.raw.entries.with(value).into()).await?;
         row.map(|row| self.table.row(&row.key, &row.value)).transpose()
     }
 
     /// Like [`UniqueIndex::get`], but inside a transaction.
-    pub async fn get_in<Q: EncodeKey + ?Sized>(&self, tx: &mut Transaction, value: &Q) -> Result<Option<(K, V)>, Error>
-    where
-        I: Borrow<Q>,
-    {
+    pub async fn get_in<Q: KeyLike<I> + ?Sized>(&self, tx: &mut Transaction, value: &Q) -> Result<Option<(K, V)>, Error> {
         let row = self.table.raw.look_up_in(tx, &self.raw, &self.raw.entries.with(value).into()).await?;
         row.map(|row| self.table.row(&row.key, &row.value)).transpose()
     }

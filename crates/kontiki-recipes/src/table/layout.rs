@@ -10,15 +10,16 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::ops::{Bound, RangeBounds};
+use std::ops::Bound;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use kontiki_client::{Client, EncodeKey, Key, ScanOptions, Transaction, WatchOptions};
-use kontiki_types::{Error, Reject, Row, key, limits};
+use kontiki_client::{Client, Key, ScanOptions, Transaction, WatchOptions};
+use kontiki_types::{Error, ErrorKind, Reject, Row, key, limits};
 use parking_lot::Mutex;
 
+use super::key_like::RangeLike;
 use crate::calls::NAME_BYTES_MAX;
 use crate::panics;
 use crate::unknown_fields::Recode;
@@ -27,6 +28,32 @@ use crate::unknown_fields::Recode;
 type FormatKey = fn(&Key, &[u8]) -> Result<String, Error>;
 /// Returns the encoded index values of a stored value, or the reason why it does not decode.
 type Extract = Box<dyn Fn(&[u8]) -> Result<Vec<Key>, String> + Send + Sync>;
+
+/// The cause of an `ErrorKind::Undecodable` that a table has raised.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UndecodableRow {
+    stored_key: Bytes,
+}
+
+impl UndecodableRow {
+    /// Returns the row that caused an error, if there is one.
+    pub fn of(error: &Error) -> Option<&Self> {
+        std::error::Error::source(error)?.downcast_ref()
+    }
+
+    /// Returns the key of the row in the store. See [`Table::stored_key`](crate::Table::stored_key).
+    pub fn stored_key(&self) -> &Bytes {
+        &self.stored_key
+    }
+}
+
+impl fmt::Display for UndecodableRow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the row at `{}` cannot be decoded", key::display(&self.stored_key))
+    }
+}
+
+impl std::error::Error for UndecodableRow {}
 
 /// The untyped part of a table, which works on bytes.
 pub(super) struct RawTable {
@@ -38,8 +65,8 @@ pub(super) struct RawTable {
     pub(super) mixed_key: Bytes,
     /// The row version of the last schema record for which this handle has found an announcement in `mixed_key`, or 0.
     pub(super) announced_for: AtomicU64,
-    /// The version, or the mistake in setting it.
-    version: Mutex<Result<Option<u32>, Error>>,
+    /// `None` for a plain table.
+    version: Option<u32>,
     /// Present if the values are JSON.
     pub(super) recode: Option<Recode>,
     format_key: FormatKey,
@@ -59,40 +86,42 @@ pub(super) struct RawIndex {
 }
 
 impl RawTable {
-    pub(super) fn new(client: &Client, name: &str, format_key: FormatKey, recode: Option<Recode>) -> Result<Arc<Self>, Error> {
+    pub(super) fn new(client: &Client, name: &str, format_key: FormatKey, recode: Option<Recode>) -> Result<Self, Error> {
         check_name("table", name, "/.")?;
-        Ok(Arc::new(Self {
+        Ok(Self {
             client: client.clone(),
             name: name.to_owned(),
             rows: Key::new(format!("{name}/.rows/")),
             schema_key: format!("{name}/.schema").into(),
             mixed_key: format!("{name}/.schema-mixed").into(),
             announced_for: AtomicU64::new(0),
-            version: Mutex::new(Ok(None)),
+            version: None,
             recode,
             format_key,
             declared: Mutex::new(Some(Vec::new())),
             sealed: OnceLock::new(),
-        }))
+        })
     }
 
-    pub(super) fn set_version(&self, new: u32) {
-        let invalid = |why: &str| Err(Reject::invalid(format!("the table `{}` is given version {new}{why}", self.name)).into());
-        let mut version = self.version.lock();
-        *version = version.clone().and_then(|old| match old {
-            _ if new == 0 => invalid("; versions start at 1"),
-            Some(old) if old != new => {
-                invalid(&format!(" after version {old}; clones share one version, so call `Table::new` for each"))
-            }
-            _ => Ok(Some(new)),
-        });
+    pub(super) fn with_version(self, version: Option<u32>) -> Self {
+        Self { version, ..self }
     }
 
     pub(super) fn version(&self) -> Result<Option<u32>, Error> {
-        self.version.lock().clone()
+        if self.version == Some(0) {
+            return Err(Reject::invalid(format!("the table `{}` is given version 0; versions start at 1", self.name)).into());
+        }
+        Ok(self.version)
+    }
+
+    /// Returns the version of a table that must have one for `purpose`.
+    pub(super) fn version_for(&self, purpose: &str) -> Result<u32, Error> {
+        let why = || format!("the table `{}` is plain, so it cannot have {purpose}; create it with `.version(1)`", self.name);
+        self.version()?.ok_or_else(|| Reject::invalid(why()).into())
     }
 
     pub(super) fn declare(&self, name: &str, is_unique: bool, extract: Extract) -> Result<Arc<RawIndex>, Error> {
+        self.version_for("an index")?;
         check_name("index", name, "/")?;
         let invalid = |why: &str| Reject::invalid(format!("the index `{name}` of the table `{}` {why}", self.name));
         let mut declared = self.declared.lock();
@@ -179,6 +208,14 @@ impl RawTable {
         indexed.is_some_and(|indexed| values.iter().any(|value| value.as_ref() == indexed))
     }
 
+    /// Returns whether a query of the entries in `selection` finds a row at this entry. That is the first of the row's entries
+    /// which the query meets, so it finds no row twice. Fails if the row's indexed values are unknown.
+    pub(super) fn is_found_at(&self, index: &RawIndex, selection: &Span, row: &Row, entry_key: &Bytes) -> Result<bool, Error> {
+        let entries = self.entries(index, &row.key, &row.value)?;
+        let mut selected = entries.iter().filter(|entry| selection.contains(entry));
+        Ok(Some(entry_key) == if selection.reverse { selected.next_back() } else { selected.next() })
+    }
+
     /// Describes a row for an error message.
     pub(super) fn describe(&self, row_key: &[u8]) -> String {
         let typed = panics::catch(|| (self.format_key)(&self.rows, row_key)).ok().and_then(Result::ok);
@@ -191,7 +228,9 @@ impl RawTable {
     }
 
     pub(super) fn undecodable(&self, row_key: &[u8], why: &dyn fmt::Display) -> Error {
-        self.invalid(row_key, &format!("cannot be decoded: {why}; correct the type, or overwrite or delete the row"))
+        let why =
+            format!("{} cannot be decoded: {why}; correct the type, or overwrite or delete the row", self.describe(row_key));
+        Error::with_source(ErrorKind::Undecodable, why, UndecodableRow { stored_key: Bytes::copy_from_slice(row_key) })
     }
 }
 
@@ -225,9 +264,9 @@ impl Span {
     }
 
     /// Covers the keys that continue `prefix` with a value in `range`.
-    pub(super) fn range<T: EncodeKey>(prefix: &Key, range: impl RangeBounds<T>) -> Self {
-        let encode = |value: &T| prefix.with(value);
-        Self::between(prefix, range.start_bound().map(encode), range.end_bound().map(encode))
+    pub(super) fn range<T>(prefix: &Key, range: &dyn RangeLike<T>) -> Self {
+        let (start, end) = range.encode_bounds(prefix);
+        Self::between(prefix, start, end)
     }
 
     fn between(prefix: &Key, start: Bound<Key>, end: Bound<Key>) -> Self {
@@ -242,6 +281,10 @@ impl Span {
             Bound::Unbounded => prefix.range().1,
         };
         Self { end: end.max(start.clone()), start, reverse: false, limit: u64::MAX }
+    }
+
+    pub(super) fn contains(&self, key: &Bytes) -> bool {
+        (&self.start..&self.end).contains(&key)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -1,36 +1,37 @@
 //! An in-memory copy of a table. `Live` derives its whole value again after each change, whereas this copy is changed in
 //! place, so an update costs little even in a large table.
 
-use std::borrow::Borrow;
 use std::fmt;
-use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_client::{EncodeKey, Update, Watch};
-use kontiki_types::{Error, ErrorKind};
+use kontiki_types::{Error, ErrorKind, Token, Version};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::codec::Typed;
+use super::key_like::{KeyLike, RangeLike};
 use super::layout::{RawTable, Span};
 use crate::mirror::{Rows, apply, next_update};
 
 /// An in-memory copy of a whole table, which a watch keeps up to date. It is always a snapshot, so it never shows part of
-/// a transaction. It may lag behind the store, even behind the writes of this process.
+/// a transaction. It may lag behind the store, even behind the writes of this process: see [`TableMirror::wait_for`].
 ///
 /// During an outage it keeps its rows. If the watch ends permanently, for example with `ErrorKind::Denied`, reads return
 /// that error. It is cheap to clone, and the watch is cancelled when the last clone is dropped.
 pub struct TableMirror<K, V> {
     table: Arc<Typed<K, V>>,
     state: watch::Receiver<State>,
+    /// The copy has all writes up to this version. It rises after the rows have changed, and also without a change.
+    reached: watch::Receiver<Version>,
 }
 
 impl<K, V> Clone for TableMirror<K, V> {
     fn clone(&self) -> Self {
-        Self { table: Arc::clone(&self.table), state: self.state.clone() }
+        Self { table: Arc::clone(&self.table), state: self.state.clone(), reached: self.reached.clone() }
     }
 }
 
@@ -42,22 +43,20 @@ impl<K, V> fmt::Debug for TableMirror<K, V> {
 
 impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
     pub(super) async fn load(table: &Arc<Typed<K, V>>) -> Result<Self, Error> {
-        Ok(Self { state: start(&table.raw).await?, table: Arc::clone(table) })
+        let (progress, reached) = watch::channel(Version::ZERO);
+        Ok(Self { state: start(&table.raw, progress).await?, reached, table: Arc::clone(table) })
     }
 
     /// Decodes a row from memory.
-    pub fn get<Q: EncodeKey + ?Sized>(&self, key: &Q) -> Result<Option<V>, Error>
-    where
-        K: Borrow<Q>,
-    {
+    pub fn get<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Result<Option<V>, Error> {
         let key = self.table.raw.rows.with(key);
         let row = self.state.borrow().rows()?.get(key.as_ref()).cloned();
         row.map(|(value, _)| self.table.value(key.as_ref(), &value)).transpose()
     }
 
     /// Decodes the rows whose keys are in a range, in key order.
-    pub fn range(&self, keys: impl RangeBounds<K>) -> Result<Vec<(K, V)>, Error> {
-        self.decode(Span::range(&self.table.raw.rows, keys))
+    pub fn range(&self, keys: impl RangeLike<K>) -> Result<Vec<(K, V)>, Error> {
+        self.decode(Span::range(&self.table.raw.rows, &keys))
     }
 
     /// Decodes the rows whose tuple keys start with the given elements, in key order. Only whole elements match.
@@ -69,7 +68,33 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
     pub async fn changed(&mut self) -> Result<(), Error> {
         let changed = self.state.changed().await;
         self.state.borrow().rows()?;
-        changed.map_err(|_| Error::new(ErrorKind::Stopped, "the runtime of the mirror has stopped; create a new mirror"))
+        changed.map_err(|_| stopped())
+    }
+
+    /// Waits until the copy has every write that a read token covers. After `wait_for(&client.token())`, it shows the client's own
+    /// writes. That may take a second if the token is newer than the table's last write.
+    ///
+    /// Fails with `ErrorKind::Unavailable` if the store is unreachable, and with `HistoryChanged` for a token of another cluster.
+    #[doc(alias = "read_your_writes")]
+    pub async fn wait_for(&self, token: &Token) -> Result<(), Error> {
+        let table = &self.table.raw;
+        table.client.token().merge(token)?;
+
+        // The token may cover other partitions, whose versions those of an idle table never reach.
+        let newest = token.seen.values().max().copied().unwrap_or_default();
+        let all_acknowledged = async { self.reach(table.current_version().await?).await };
+        tokio::select! {
+            biased;
+            reached = self.reach(newest) => reached,
+            reached = all_acknowledged => reached,
+        }
+    }
+
+    async fn reach(&self, version: Version) -> Result<(), Error> {
+        let mut reached = self.reached.clone();
+        let is_reached = reached.wait_for(|reached| *reached >= version).await.is_ok();
+        self.state.borrow().rows()?;
+        if is_reached { Ok(()) } else { Err(stopped()) }
     }
 
     /// Returns an upper bound on the staleness of the copy: it reflects every write acknowledged longer ago than this.
@@ -84,6 +109,10 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
     }
 }
 
+fn stopped() -> Error {
+    Error::new(ErrorKind::Stopped, "the runtime of the mirror has stopped; create a new mirror")
+}
+
 struct State {
     /// The rows, or the error that ended the watch.
     rows: Result<Rows, Error>,
@@ -92,13 +121,13 @@ struct State {
 }
 
 impl State {
-    /// Reads a watch's initial snapshot of all rows, of which `update` is the first part.
-    async fn load(watch: &mut Watch, mut update: Update) -> Result<Self, Error> {
+    /// Reads a watch's initial snapshot of all rows, of which `update` is the first part. Also returns its version.
+    async fn load(watch: &mut Watch, mut update: Update) -> Result<(Self, Version), Error> {
         let mut rows = Rows::new();
         loop {
             apply(&mut rows, &update);
             if let Some(age) = update.age {
-                return Ok(Self { rows: Ok(rows), updated: (Instant::now(), age) });
+                return Ok((Self { rows: Ok(rows), updated: (Instant::now(), age) }, update.mark.version()));
             }
             update = next_update(watch).await?;
         }
@@ -114,16 +143,18 @@ impl State {
 }
 
 /// Loads the rows, and starts the task that updates them.
-fn start(table: &RawTable) -> BoxFuture<'static, Result<watch::Receiver<State>, Error>> {
+fn start(table: &RawTable, progress: watch::Sender<Version>) -> BoxFuture<'static, Result<watch::Receiver<State>, Error>> {
     let mut changes = table.client.watch(table.watch_options().in_order_or_reload());
     Box::pin(async move {
         let first = next_update(&mut changes).await?;
-        let (sender, receiver) = watch::channel(State::load(&mut changes, first).await?);
+        let (state, version) = State::load(&mut changes, first).await?;
+        let (sender, receiver) = watch::channel(state);
+        progress.send_replace(version);
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = sender.closed() => {}
-                Err(error) = follow(changes, &sender) => {
+                Err(error) = follow(changes, &sender, &progress) => {
                     tracing::error!(%error, "the mirror of a table is no longer updated");
                     sender.send_modify(|state| state.rows = Err(error));
                 }
@@ -134,12 +165,14 @@ fn start(table: &RawTable) -> BoxFuture<'static, Result<watch::Receiver<State>, 
 }
 
 /// Applies updates until the watch fails.
-async fn follow(mut changes: Watch, sender: &watch::Sender<State>) -> Result<(), Error> {
+async fn follow(mut changes: Watch, sender: &watch::Sender<State>, progress: &watch::Sender<Version>) -> Result<(), Error> {
     loop {
         let update = next_update(&mut changes).await?;
         if update.restarts {
             // Readers keep the old rows until the new snapshot is complete.
-            sender.send_replace(State::load(&mut changes, update).await?);
+            let (state, version) = State::load(&mut changes, update).await?;
+            sender.send_replace(state);
+            progress.send_replace(version);
             continue;
         }
         sender.send_if_modified(|state| {
@@ -149,5 +182,6 @@ async fn follow(mut changes: Watch, sender: &watch::Sender<State>) -> Result<(),
             state.updated = update.age.map_or(state.updated, |age| (Instant::now(), age));
             !update.events.is_empty()
         });
+        progress.send_replace(update.mark.version());
     }
 }

@@ -1,40 +1,68 @@
 //! Typed ranges of a table or an index, and the stream of their rows.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
-use kontiki_client::{EncodeKey, Key, Transaction};
-use kontiki_types::Error;
+use kontiki_client::{Key, Transaction};
+use kontiki_types::{Error, Reject, Row, Version};
 use parking_lot::Mutex;
 
 use super::codec::Typed;
+use super::cursor::Cursor;
+use super::key_like::KeyLike;
 use super::layout::{RawIndex, Span};
 
-/// A selection of rows from a table or an index. The result is a linearizable snapshot. A range whose start is after its
-/// end is empty.
+/// Marks a [`Query`] of a table.
+#[derive(Debug)]
+pub enum ByKey {}
+
+/// Marks a [`Query`] of an index.
+#[derive(Debug)]
+pub enum ByIndex {}
+
+/// The queries in which a key is a position.
+#[diagnostic::on_unimplemented(message = "a key is no position in an index", label = "use `query.page(rows, cursor)` instead")]
+pub trait OrderedByKey {}
+
+impl OrderedByKey for ByKey {}
+
+/// Some rows of a query, and the way to the rest.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Page<K, V> {
+    /// The rows.
+    pub rows: Vec<(K, V)>,
+    /// The cursor of the next page, or `None` if this is the last.
+    pub next: Option<Cursor>,
+}
+
+/// A selection of rows from a table or an index. All its methods select the same rows, each of them once. The result is a
+/// linearizable snapshot. A range whose start is after its end is empty.
 #[must_use = "a query does nothing until a method such as `fetch`, `count` or `delete` is called"]
-pub struct Query<K, V> {
+pub struct Query<K, V, Order = ByKey> {
     table: Arc<Typed<K, V>>,
     index: Option<Arc<RawIndex>>,
     span: Span,
     /// The position from `Query::after`. It is applied to `span` only when the query runs, because its effect depends on the
     /// direction.
     after: Option<Key>,
+    order: PhantomData<Order>,
 }
 
-impl<K, V> fmt::Debug for Query<K, V> {
+impl<K, V, Order> fmt::Debug for Query<K, V, Order> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Query").field(&self.span).finish()
     }
 }
 
-impl<K: 'static, V: 'static> Query<K, V> {
+impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     pub(super) fn new(table: &Arc<Typed<K, V>>, index: Option<&Arc<RawIndex>>, span: Span) -> Self {
-        Self { table: Arc::clone(table), index: index.cloned(), span, after: None }
+        Self { table: Arc::clone(table), index: index.cloned(), span, after: None, order: PhantomData }
     }
 
     /// Returns the rows in descending order.
@@ -49,11 +77,39 @@ impl<K: 'static, V: 'static> Query<K, V> {
         self
     }
 
-    /// Continues after the last row of an earlier page, in either direction. `position` identifies that row. For a table it is
-    /// the row's key, for a unique index the indexed value, and for any other index the pair `(value, key)`.
-    pub fn after(mut self, position: impl EncodeKey) -> Self {
-        self.after = Some(self.index.as_ref().map_or(&self.table.raw.rows, |index| &index.entries).with(position));
+    /// Starts after a key of the table, in either direction.
+    pub fn after(mut self, key: impl KeyLike<K>) -> Self
+    where
+        Order: OrderedByKey,
+    {
+        self.after = Some(self.table.raw.rows.with(key));
         self
+    }
+
+    /// Reads up to `rows` rows: the first ones, or those after the page that has returned `cursor`. Each page is a snapshot of its
+    /// own, so a row whose indexed value changes between pages may appear twice or not at all. [`Query::limit`] covers all pages.
+    ///
+    /// Fails with `ErrorKind::Invalid` if the cursor is from a query with another table, index, range or direction.
+    #[doc(alias = "paginate")]
+    pub async fn page(self, rows: u64, cursor: Option<Cursor>) -> Result<Page<K, V>, Error> {
+        if rows == 0 {
+            return Err(Reject::invalid("a page of 0 rows would never advance; ask for 1 or more").into());
+        }
+        let selection = self.selection();
+        let prefix = self.index.as_ref().map_or(&self.table.raw.rows, |index| &index.entries);
+        let mut span = cursor.as_ref().map_or_else(|| Ok(selection.clone()), |cursor| cursor.rest_of(&selection, prefix))?;
+
+        // One further row shows whether there is a next page.
+        span.limit = span.limit.min(rows.saturating_add(1));
+        let mut found = Arc::clone(&self.table.raw).page(self.index.clone(), selection.clone(), span).await?;
+        let has_more = found.len() as u64 > rows;
+        found.truncate(found.len() - usize::from(has_more));
+
+        let rows_so_far = cursor.map_or(0, |cursor| cursor.rows()) + found.len() as u64;
+        let last = found.last().filter(|_| has_more);
+        let next = last.map(|(position, _)| Cursor::new(&selection, rows_so_far, &position[prefix.as_ref().len()..]));
+        let rows = found.iter().map(|(_, row)| self.table.row(&row.key, &row.value)).collect::<Result<_, _>>()?;
+        Ok(Page { rows, next })
     }
 
     /// Reads all selected rows into memory. Use [`Query::limit`] or [`Query::stream`] if there may be many.
@@ -70,21 +126,20 @@ impl<K: 'static, V: 'static> Query<K, V> {
     /// Streams the selected rows, reading one page at a time. A row that does not decode yields an error, and the stream
     /// continues. After any other error, the stream ends.
     pub fn stream(self) -> TableStream<(K, V)> {
-        let Self { table, index, span, after } = self;
-        let rows = Arc::clone(&table.raw).stream(index, after.iter().fold(span, Span::after));
+        let rows = Arc::clone(&self.table.raw).stream(self.index.clone(), self.selection(), None);
+        let table = self.table;
         TableStream::new(rows.map(move |row| row.and_then(|row| table.row(&row.key, &row.value))).boxed())
     }
 
     /// Returns the number of rows that [`Query::fetch`] would return, in constant memory. A query of a table reads only keys.
-    /// A query of an index also reads the rows, to skip stale entries, but decodes only those that were not written together with
-    /// their entry.
+    /// A query of an index also reads the rows, to verify its entries.
     pub async fn count(self) -> Result<u64, Error> {
-        Arc::clone(&self.table.raw).count(None, self.index, self.after.iter().fold(self.span, Span::after)).await
+        Arc::clone(&self.table.raw).count(None, self.index.clone(), self.selection()).await
     }
 
     /// Like [`Query::count`], but inside a transaction, with the conflicts and limits of [`Query::fetch_in`].
     pub async fn count_in(self, tx: &mut Transaction) -> Result<u64, Error> {
-        Arc::clone(&self.table.raw).count(Some(tx), self.index, self.after.iter().fold(self.span, Span::after)).await
+        Arc::clone(&self.table.raw).count(Some(tx), self.index.clone(), self.selection()).await
     }
 
     /// Deletes the selected rows and their index entries, and returns the number of rows. It works page by page while writers
@@ -95,14 +150,33 @@ impl<K: 'static, V: 'static> Query<K, V> {
     /// atomic delete, use [`Query::fetch_in`] and [`Table::delete_in`](crate::Table::delete_in).
     ///
     /// A query of an index cannot check a row that does not decode. It keeps that row, deletes all others, and then fails with
-    /// `ErrorKind::Invalid`.
+    /// `ErrorKind::Undecodable`.
     #[doc(alias = "sweep", alias = "purge", alias = "delete_where")]
     pub async fn delete(self) -> Result<u64, Error> {
-        self.table.raw.delete_all(self.index.as_deref(), self.after.iter().fold(self.span, Span::after)).await
+        self.table.raw.delete_all(self.index.as_deref(), self.selection()).await
+    }
+
+    /// Undoes changes and deletions: puts back the rows that the query selected at an earlier version, exactly as they were, and
+    /// maintains the indexes. Rows that were created since then stay. A row that had a TTL comes back only if it still exists.
+    /// Returns the number of rows that it has written.
+    ///
+    /// **The call is not atomic,** and can be repeated. A row stays as it is if its unique value now belongs to a row that is not
+    /// reverted, or if it does not decode. The call then completes all others, and fails with the error for the first such row.
+    ///
+    /// Fails with `ErrorKind::Version` if the version is no longer retained, and with `Invalid` if the table was upgraded since.
+    #[doc(alias = "undo", alias = "undelete")]
+    pub async fn revert_to(self, version: Version) -> Result<u64, Error> {
+        let table = &self.table;
+        let check = |row: &Row| table.row(&row.key, &row.value).map(drop);
+        Arc::clone(&table.raw).revert(self.index.clone(), self.selection(), version, &check).await
+    }
+
+    fn selection(&self) -> Span {
+        self.after.iter().fold(self.span.clone(), Span::after)
     }
 
     async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {
-        let rows = Arc::clone(&self.table.raw).fetch(tx, self.index, self.after.iter().fold(self.span, Span::after)).await?;
+        let rows = Arc::clone(&self.table.raw).fetch(tx, self.index.clone(), self.selection()).await?;
         let mut decoded = Vec::with_capacity(rows.len());
         for row in rows {
             decoded.push(self.table.row(&row.key, &row.value)?);

@@ -80,30 +80,34 @@ impl<T> Fetcher<T> {
 struct Lookup {
     table: Arc<RawTable>,
     index: Arc<RawIndex>,
+    /// The entries of the whole query, of which a page reads only a part.
+    selection: Span,
     /// The range of index entries that is still to be scanned, and the number of rows still wanted.
     span: Span,
-    /// The rows of the scanned entries, each with its entry.
-    rows: Fetcher<Row>,
-    /// The number of stale index entries seen so far. Each scan fetches this many extra entries, so that a query with a small
-    /// limit does not step over stale entries one at a time.
-    stale: u64,
-    /// Whether a row that was written in the same commit as its entry is accepted without being decoded.
-    avoids_decoding: bool,
+    /// The rows of the scanned entries, each with the key of its entry.
+    rows: Fetcher<Bytes>,
+    /// The number of index entries skipped so far. Each scan fetches this many extra entries, so that a query with a small
+    /// limit does not step over them one at a time.
+    skipped: u64,
 }
 
 impl Lookup {
-    fn new(table: Arc<RawTable>, index: Arc<RawIndex>, span: Span) -> Self {
-        Self { table, index, span, rows: Fetcher::new(VecDeque::new()), stale: 0, avoids_decoding: false }
+    fn new(table: Arc<RawTable>, index: Arc<RawIndex>, selection: Span) -> Self {
+        Self { table, index, span: selection.clone(), selection, rows: Fetcher::new(VecDeque::new()), skipped: 0 }
     }
 
-    async fn next(&mut self, source: &mut Source<'_>) -> Result<Option<Row>, Error> {
+    /// Returns a row with the key of its entry.
+    async fn next(&mut self, source: &mut Source<'_>) -> Result<Option<(Bytes, Row)>, Error> {
         while self.span.limit > 0 {
             match self.rows.next(source).await? {
-                Some((entry, Some(row))) if self.is_valid(&entry, &row) => {
+                // A row that does not decode is returned, so that the caller reports it.
+                Some((entry, Some(row)))
+                    if self.table.is_found_at(&self.index, &self.selection, &row, &entry).unwrap_or(true) =>
+                {
                     self.span.limit -= 1;
-                    return Ok(Some(row));
+                    return Ok(Some((entry, row)));
                 }
-                Some(_) => self.stale += 1,
+                Some(_) => self.skipped += 1,
                 None if self.span.is_empty() => break,
                 None => self.scan(source).await?,
             }
@@ -111,18 +115,17 @@ impl Lookup {
         Ok(None)
     }
 
-    async fn collect(mut self, source: &mut Source<'_>) -> Result<Vec<Row>, Error> {
-        let mut rows = Vec::new();
-        while let Some(row) = self.next(source).await? {
+    async fn collect<T>(mut self, source: &mut Source<'_>, item: fn(Bytes, Row) -> T) -> Result<Vec<T>, Error> {
+        let mut items = Vec::new();
+        while let Some((entry, row)) = self.next(source).await? {
             // The first row arrives with the rest of its batch.
-            rows.reserve(1 + self.rows.read.len());
-            rows.push(row);
+            items.reserve(1 + self.rows.read.len());
+            items.push(item(entry, row));
         }
-        Ok(rows)
+        Ok(items)
     }
 
     async fn count(mut self, source: &mut Source<'_>) -> Result<u64, Error> {
-        self.avoids_decoding = true;
         let mut count = 0;
         while self.next(source).await?.is_some() {
             count += 1;
@@ -130,19 +133,14 @@ impl Lookup {
         Ok(count)
     }
 
-    fn is_valid(&self, entry: &Row, row: &Row) -> bool {
-        let is_one_commit = entry.version == row.version && row.version != Version::ZERO;
-        (self.avoids_decoding && is_one_commit) || self.table.confirms(&self.index, row, &entry.key)
-    }
-
     async fn scan(&mut self, source: &mut Source<'_>) -> Result<(), Error> {
-        let wanted = self.span.limit.saturating_add(self.stale).min(PAGE_KEYS_MAX as u64);
+        let wanted = self.span.limit.saturating_add(self.skipped).min(PAGE_KEYS_MAX as u64);
         let entries = source.scan(self.span.options().limit(wanted)).await?;
         match entries.last() {
             Some(last) if entries.len() as u64 == wanted => self.span.skip_through(&last.key),
             _ => self.span.start = self.span.end.clone(),
         }
-        self.rows = Fetcher::new(entries.into_iter().map(|entry| (self.table.target(&entry), entry)).collect());
+        self.rows = Fetcher::new(entries.into_iter().map(|entry| (self.table.target(&entry), entry.key)).collect());
         Ok(())
     }
 }
@@ -171,7 +169,7 @@ impl RawTable {
                 }
                 None => match self.client.get_many(&keys).await {
                     Err(error) if matches!(error.reject(), Some(Reject::TooLarge { .. })) => {
-                        Source::Snapshot(&self.client, self.snapshot_version(self.rows.range().0).await?)
+                        Source::Snapshot(&self.client, self.current_version().await?)
                     }
                     rows => return rows,
                 },
@@ -200,11 +198,8 @@ impl RawTable {
         })
     }
 
-    /// Fails if the table is versioned, and the index may lack rows in the state that `source` reads.
+    /// Fails if the index may lack rows in the state that `source` reads.
     async fn check_finished(&self, source: &mut Source<'_>, index: &RawIndex) -> Result<(), Error> {
-        if self.version()?.is_none() {
-            return Ok(());
-        }
         let is_finished = match source.get(vec![self.schema_key.clone()]).await?.pop().flatten() {
             Some(schema) => self.parse_schema(&schema)?.is_finished(index),
             // A transaction need not depend on the range, because a concurrent first put conflicts on the record.
@@ -232,14 +227,10 @@ impl RawTable {
     /// because the value may have moved to another row between the two reads.
     pub(super) fn owner<'a>(&'a self, index: &'a RawIndex, entry_key: &'a Bytes) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
-            let (entry, is_finished) = if self.version()?.is_some() {
-                let mut rows = self.client.get_many([entry_key.clone(), self.schema_key.clone()]).await?;
-                let schema = rows.pop().flatten().map(|row| self.parse_schema(&row)).transpose()?;
-                (rows.pop().flatten(), schema.is_some_and(|schema| schema.is_finished(index)))
-            } else {
-                (self.client.get(entry_key.clone()).await?, true)
-            };
-            if is_finished {
+            let mut rows = self.client.get_many([entry_key.clone(), self.schema_key.clone()]).await?;
+            let schema = rows.pop().flatten().map(|row| self.parse_schema(&row)).transpose()?;
+            let entry = rows.pop().flatten();
+            if schema.is_some_and(|schema| schema.is_finished(index)) {
                 let Some(entry) = entry else { return Ok(None) };
                 if let Some(row) = self.client.get(self.target(&entry)).await?.filter(|row| self.confirms(index, row, entry_key))
                 {
@@ -259,6 +250,11 @@ impl RawTable {
         Ok(page.ok_or_else(|| Error::new(ErrorKind::Internal, "a scan has returned no page"))?.version)
     }
 
+    /// Returns a version that includes all acknowledged writes to the rows.
+    pub(super) fn current_version(&self) -> BoxFuture<'_, Result<Version, Error>> {
+        Box::pin(self.snapshot_version(self.rows.range().0))
+    }
+
     /// Returns a version at which the entries in `span` and their rows can be read. Fails if the index is not finished.
     pub(super) async fn index_version(&self, index: &RawIndex, span: &Span) -> Result<Version, Error> {
         let version = self.snapshot_version(span.start.clone()).await?;
@@ -266,16 +262,26 @@ impl RawTable {
         Ok(version)
     }
 
-    /// Streams the rows in `span` at one version. With an index, `span` selects index entries, and the rows that they point to
-    /// are streamed.
-    pub(super) fn stream(self: Arc<Self>, index: Option<Arc<RawIndex>>, span: Span) -> BoxStream<'static, Result<Row, Error>> {
-        let Some(index) = index else { return self.client.scan(span.options()).boxed() };
+    /// Streams the rows in `span` at one version, which is the latest unless `at` is given. With an index, `span` selects index
+    /// entries, and the rows that they point to are streamed.
+    pub(super) fn stream(
+        self: Arc<Self>,
+        index: Option<Arc<RawIndex>>,
+        span: Span,
+        at: Option<Version>,
+    ) -> BoxStream<'static, Result<Row, Error>> {
+        let Some(index) = index else {
+            return self.client.scan(span.options().level(at.map_or(ReadLevel::Linearizable, ReadLevel::Snapshot))).boxed();
+        };
         let start = async move {
-            let version = self.index_version(&index, &span).await?;
+            let version = match at {
+                Some(at) => self.check_finished(&mut Source::Snapshot(&self.client, at), &index).await.map(|()| at)?,
+                None => self.index_version(&index, &span).await?,
+            };
             let state = (self.client.clone(), Lookup::new(self, index, span));
             Ok::<_, Error>(stream::try_unfold(state, move |(client, mut lookup)| async move {
                 let row = lookup.next(&mut Source::Snapshot(&client, version)).await?;
-                Ok::<_, Error>(row.map(|row| (row, (client, lookup))))
+                Ok::<_, Error>(row.map(|(_, row)| (row, (client, lookup))))
             }))
         };
         start.try_flatten_stream().boxed()
@@ -292,8 +298,25 @@ impl RawTable {
             let mut source = self.source(tx, index.as_deref(), &span).await?;
             match index {
                 None => source.scan(span.options()).await,
-                Some(index) => Lookup::new(Arc::clone(&self), index, span).collect(&mut source).await,
+                Some(index) => Lookup::new(Arc::clone(&self), index, span).collect(&mut source, |_, row| row).await,
             }
+        })
+    }
+
+    /// Returns the rows of `selection` that are in its part `span`, each with the key at which the query has found it.
+    pub(super) fn page(
+        self: Arc<Self>,
+        index: Option<Arc<RawIndex>>,
+        selection: Span,
+        span: Span,
+    ) -> BoxFuture<'static, Result<Vec<(Bytes, Row)>, Error>> {
+        Box::pin(async move {
+            let mut source = self.source(None, index.as_deref(), &span).await?;
+            let Some(index) = index else {
+                return Ok(source.scan(span.options()).await?.into_iter().map(|row| (row.key.clone(), row)).collect());
+            };
+            let lookup = Lookup { span, ..Lookup::new(Arc::clone(&self), index, selection) };
+            lookup.collect(&mut source, |entry, row| (entry, row)).await
         })
     }
 

@@ -163,7 +163,10 @@ impl RawTable {
                             Err(error)
                                 if matches!(
                                     error.kind(),
-                                    ErrorKind::Invalid | ErrorKind::ConditionFailed | ErrorKind::Conflict
+                                    ErrorKind::Invalid
+                                        | ErrorKind::Undecodable
+                                        | ErrorKind::ConditionFailed
+                                        | ErrorKind::Conflict
                                 ) =>
                             {
                                 first_error.get_or_insert(error);
@@ -185,11 +188,9 @@ impl RawTable {
 
     async fn repair_in(&self, tx: &mut Transaction, index: &RawIndex, mismatch: &RawMismatch) -> Result<bool, Error> {
         // Another version may have an index of the same name but of the other kind, whose entries look stale to this one.
-        if let Some(version) = self.version()? {
-            let admitted = self.admit(tx, version).await?;
-            if admitted.is_changed {
-                self.put_schema(tx, &admitted.schema);
-            }
+        let admitted = self.admit(tx, self.version_for("an index")?).await?;
+        if admitted.is_changed {
+            self.put_schema(tx, &admitted.schema);
         }
 
         let RawMismatch { kind, row_key, entry_key } = mismatch;

@@ -4,7 +4,6 @@
 //! lacks a listed index, it removes that index from the record in the same commit.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use futures::TryStreamExt as _;
 use kontiki_client::Transaction;
@@ -12,34 +11,7 @@ use kontiki_types::{Error, ErrorKind, Reject, Row};
 use serde::{Deserialize, Serialize};
 
 use super::layout::{RawIndex, RawTable, Span};
-
-/// The cause of an `ErrorKind::Invalid` that a versioned table has raised.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum SchemaError {
-    /// A higher version has upgraded the table, so this one may no longer write.
-    Outdated,
-    /// The index may lack rows until [`Table::upgrade`](crate::Table::upgrade) has finished.
-    UnfinishedIndex,
-}
-
-impl SchemaError {
-    /// Returns the cause of an error, if it is one of these.
-    pub fn of(error: &Error) -> Option<Self> {
-        std::error::Error::source(error)?.downcast_ref().copied()
-    }
-}
-
-impl fmt::Display for SchemaError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Outdated => "the table has a higher version",
-            Self::UnfinishedIndex => "the index is not finished",
-        })
-    }
-}
-
-impl std::error::Error for SchemaError {}
+use crate::schema_error::SchemaError;
 
 /// The content of `NAME/.schema`. A field that a later release adds may restrict writers, so it must not be ignored.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

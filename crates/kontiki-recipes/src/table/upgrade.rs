@@ -68,9 +68,7 @@ struct Upgrade<'a> {
 impl RawTable {
     pub(super) fn upgrade<'a>(&'a self, change: Change<'a>) -> BoxFuture<'a, Result<u64, Error>> {
         Box::pin(async move {
-            let unversioned =
-                || Reject::invalid(format!("the table `{}` has no version; create it with `.version(1)`", self.name));
-            let version = self.version()?.ok_or_else(unversioned)?;
+            let version = self.version_for("an upgrade")?;
             Upgrade { table: self, version, change, seen: None, page_keys: PAGE_KEYS_MAX, conflicts: 0 }.run().await
         })
     }

@@ -5,12 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_client::{Transaction, WriteBatch};
-use kontiki_types::{Error, Version};
+use kontiki_types::{Error, ErrorKind, Row, Version};
 use tokio::time::sleep;
 
 use super::entries::Action;
 use super::layout::RawTable;
 use super::schema::Admitted;
+use crate::schema_error::SchemaError;
 use crate::unknown_fields;
 
 /// How long the writers of a row pause for an upgrade that they keep from committing. It covers several round trips.
@@ -22,6 +23,13 @@ pub(super) enum Expiry {
     Never,
     After(Duration),
     Unchanged,
+}
+
+/// What a put does with the content of the stored row that the table's type does not know.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unknown {
+    Keep,
+    Discard,
 }
 
 impl Expiry {
@@ -47,20 +55,15 @@ impl RawTable {
     ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
-            if let Some(index) = self.seal().first().filter(|_| expiry != Expiry::Never) {
-                let why = format!(
-                    "cannot have a TTL, because its entries in the index `{}` would not expire atomically with it; use a table \
-                     without indexes, or index a deadline and delete the rows that are due with `Query::delete`",
-                    index.name
-                );
-                return Err(self.invalid(&key, &why));
+            if expiry != Expiry::Never {
+                self.check_may_expire(&key)?;
             }
 
             if tx.is_none() && self.version()?.is_some() && self.replaces_whole_row(&value) {
                 return self.client.transact(async |tx| self.overwrite(tx, &key, &value, expiry).await).await;
             }
 
-            if !self.writes_blindly()? {
+            if self.version()?.is_some() {
                 return self.replace(tx, key, Some(value), expiry).await.map(drop);
             }
 
@@ -70,24 +73,98 @@ impl RawTable {
         })
     }
 
+    fn check_may_expire(&self, key: &[u8]) -> Result<(), Error> {
+        let Some(index) = self.seal().first() else { return Ok(()) };
+        let why = format!(
+            "cannot have a TTL, because its entries in the index `{}` would not expire atomically with it; use a table without \
+             indexes, or index a deadline and delete the rows that are due with `Query::delete`",
+            index.name
+        );
+        Err(self.invalid(key, &why))
+    }
+
+    /// Puts a row if it has a version, or is absent for `Version::ZERO`. Returns the version of the write.
+    pub(super) fn put_if(&self, expected: Version, row: (Bytes, Bytes)) -> BoxFuture<'_, Result<Version, Error>> {
+        Box::pin(async move {
+            let ((), version) = self.client.transact_with(async |tx| self.put_if_in(tx, expected, row.clone()).await).await?;
+            version.ok_or_else(|| Error::new(ErrorKind::Internal, "the transaction of a put has written nothing"))
+        })
+    }
+
+    pub(super) fn put_if_in<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        expected: Version,
+        (key, value): (Bytes, Bytes),
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            self.check_namespace(tx)?;
+            let why = match (self.read_for_write(tx, &key).await?, expected) {
+                (Some(_), Version::ZERO) => "already exists; choose another key, or replace the row with `put`".to_owned(),
+                (Some(row), _) if row.version != expected => {
+                    format!("has version {}, not {expected}; read it again, and decide again", row.version)
+                }
+                (None, _) if expected != Version::ZERO => format!("no longer has version {expected}, because it is absent"),
+                _ => return self.replace_in(tx, &key, Some(value), Expiry::Never, Unknown::Keep).await.map(drop),
+            };
+            Err(Error::new(ErrorKind::ConditionFailed, format!("{} {why}", self.describe(&key))))
+        })
+    }
+
+    /// Reads a row in the same round trip as the schema record, which its write needs.
+    pub(super) fn read_for_write<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        key: &Bytes,
+    ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
+        let key = key.clone();
+        Box::pin(async move {
+            let keys = self.version()?.map(|_| self.schema_key.clone()).into_iter().chain([key]).collect();
+            Ok(tx.batch_get(keys).await?.pop().flatten())
+        })
+    }
+
+    /// Writes a row that [`RawTable::read_for_write`] has found. It keeps its TTL.
+    pub(super) fn write_back<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        (key, value): (Bytes, Bytes),
+    ) -> BoxFuture<'a, Result<bool, Error>> {
+        Box::pin(async move { self.replace_in(tx, &key, Some(value), Expiry::Unchanged, Unknown::Keep).await })
+    }
+
+    /// Gives a row a new TTL, and returns whether it exists.
+    pub(super) fn touch(&self, key: Bytes, ttl: Duration) -> BoxFuture<'_, Result<bool, Error>> {
+        Box::pin(async move {
+            self.check_may_expire(&key)?;
+            let Some(version) = self.version()? else { return self.client.touch(key, ttl).await };
+
+            let touched = self.client.transact(async |tx| {
+                self.admit(tx, version).await?;
+                tx.also(WriteBatch::new().if_exists(key.clone()).touch(key.clone(), ttl));
+                Ok(())
+            });
+            match touched.await {
+                Err(error) if error.kind() == ErrorKind::ConditionFailed => Ok(false),
+                touched => touched.map(|()| true),
+            }
+        })
+    }
+
     pub(super) fn delete<'a>(&'a self, tx: Option<&'a mut Transaction>, key: Bytes) -> BoxFuture<'a, Result<bool, Error>> {
         Box::pin(async move {
             tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
-            if self.writes_blindly()? && tx.is_none() {
+            if self.version()?.is_none() && tx.is_none() {
                 return Ok(self.client.delete(key).await?.existed);
             }
             self.replace(tx, key, None, Expiry::Never).await
         })
     }
 
-    pub(super) fn writes_blindly(&self) -> Result<bool, Error> {
-        Ok(self.seal().is_empty() && self.version()?.is_none())
-    }
-
     /// Puts a row as the only work of a transaction, blindly if that is safe.
     async fn overwrite(&self, tx: &mut Transaction, key: &Bytes, value: &Bytes, expiry: Expiry) -> Result<(), Error> {
         let is_blind = self.may_put_blindly(tx, key).await?;
-        self.replace_in(tx, key, Some(value.clone()), expiry).await?;
+        self.replace_in(tx, key, Some(value.clone()), expiry, Unknown::Keep).await?;
         if is_blind {
             tx.forget_read(key);
         }
@@ -103,25 +180,23 @@ impl RawTable {
         expiry: Expiry,
     ) -> Result<bool, Error> {
         match tx {
-            Some(tx) => self.replace_in(tx, &key, value, expiry).await,
-            None => self.client.transact(async |tx| self.replace_in(tx, &key, value.clone(), expiry).await).await,
+            Some(tx) => self.replace_in(tx, &key, value, expiry, Unknown::Keep).await,
+            None => self.client.transact(async |tx| self.replace_in(tx, &key, value.clone(), expiry, Unknown::Keep).await).await,
         }
     }
 
-    async fn replace_in(
+    pub(super) async fn replace_in(
         &self,
         tx: &mut Transaction,
         key: &Bytes,
         mut value: Option<Bytes>,
         expiry: Expiry,
+        unknown: Unknown,
     ) -> Result<bool, Error> {
         let admitted = self.admit_write(tx, key).await?;
         let old = tx.get(key.clone()).await?;
-        // A transaction that swaps unique values deletes a row and puts it again, which must not lose fields either.
-        if let (Some(_), Some(new)) = (&admitted, &mut value)
-            && let Some(stored) = old.as_ref().or_else(|| tx.row_before_writes(key))
-        {
-            *new = self.with_unknown_fields(key, &stored.value, new.clone())?;
+        if let (Some(_), Some(new), Unknown::Keep) = (&admitted, &mut value, unknown) {
+            self.keep_unknown(key, old.as_ref(), tx, new)?;
         }
         let mut edits = self.edits(key, old.as_ref().map(|row| &row.value), value.as_ref())?;
         let is_own_write = old.as_ref().is_some_and(|row| row.version == Version::ZERO);
@@ -170,9 +245,22 @@ impl RawTable {
         Ok(Some(admitted))
     }
 
-    /// Adds the fields of a stored JSON row that the table's type does not know to the row's new value.
-    pub(super) fn with_unknown_fields(&self, key: &[u8], stored: &[u8], new: Bytes) -> Result<Bytes, Error> {
-        let Some(recode) = self.recode else { return Ok(new) };
-        unknown_fields::keep(stored, &new, recode).map(Bytes::from).map_err(|why| self.invalid(key, &why))
+    /// Adds the content of the old JSON row that the table's type does not know to its new value.
+    fn keep_unknown(&self, key: &[u8], old: Option<&Row>, tx: &Transaction, new: &mut Bytes) -> Result<(), Error> {
+        let Some(recode) = self.recode else { return Ok(()) };
+        let refusal = |path: String| {
+            let remedy = "first remove that content, with `Table::upgrade` at a higher version or by deleting the row on its own";
+            SchemaError::newer_row(&self.describe(key), &path, remedy)
+        };
+
+        let Some(old) = old else {
+            // A row that this transaction has deleted passes nothing on. If it comes back, as in a swap, it would lose content.
+            let lost = tx.row_before_writes(key).and_then(|deleted| unknown_fields::find(&deleted.value, recode));
+            return lost.map_or(Ok(()), |path| Err(refusal(path)));
+        };
+        if let Some(merged) = unknown_fields::keep(&old.value, new, recode).map_err(refusal)? {
+            *new = merged.into();
+        }
+        Ok(())
     }
 }
