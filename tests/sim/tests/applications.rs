@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use kontiki_applications::{Application, Deployment, Figures, Identity, Jobs, Shop, Size};
-use kontiki_client::Client;
+use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_testing::dice::Dice;
 use kontiki_testing::{Cluster, Machine, Outcome};
 use kontiki_types::{Error, NodeId};
@@ -50,6 +50,16 @@ async fn embedded<A: Application>(
 ) -> Result<Result<Figures, Error>, Error> {
     let deployment = Arc::clone(deployment);
     cluster.on(node, move |node| deployment.serve(node.client())).await
+}
+
+/// Runs an instance that starts again with its node.
+async fn restarting<A: Application>(cluster: &Cluster, node: NodeId, deployment: &Arc<Deployment<A>>) -> Result<Figures, Error> {
+    loop {
+        match embedded(cluster, node, deployment).await {
+            Ok(figures) => return figures,
+            Err(_) => sleep(Duration::from_millis(100)).await,
+        }
+    }
 }
 
 fn run_without_faults<A: Application>(scale: u64) -> [Figures; 3] {
@@ -129,13 +139,8 @@ fn run_with_faults<A: Application>(seed: u64, scale: u64) {
         let deployment = install::<A>(&cluster, scale).await?;
         let client = cluster.client().await?;
 
-        // An instance starts again with its node. A short timeout lets the faults make requests ambiguous.
-        let restarting = async |node| loop {
-            match embedded(&cluster, node, &deployment).await {
-                Ok(figures) => break figures,
-                Err(_) => sleep(Duration::from_millis(100)).await,
-            }
-        };
+        // A short timeout lets the faults make requests ambiguous.
+        let restarting = |node| restarting(&cluster, node, &deployment);
         let remote = Arc::clone(&deployment).serve(client.with_timeout(Duration::from_secs(1)));
         let faults = async {
             let injected = inject_faults(&cluster, &client, A::NAME).await;
@@ -151,6 +156,75 @@ fn run_with_faults<A: Application>(seed: u64, scale: u64) {
         }
         Ok(deployment.check(&client).await?)
     });
+}
+
+/// Splits at a stored key of the application's tables, or inside one.
+async fn split_at_sampled_key(client: &Client, name: &str, dice: &mut Dice) -> Outcome<()> {
+    let mut rows = client.scan(ScanOptions::prefix(format!("{name}/")).keys_only()).fetch().await?;
+    rows.retain(|row| row.key.windows(2).any(|pair| pair == b"/."));
+
+    let key = &dice.pick(&rows).key;
+    client.split_at(key.slice(..key.len() - dice.below(3) as usize)).await?;
+    Ok(())
+}
+
+/// Restarts one node after the other with the next release, and then upgrades the tables.
+async fn roll_out<A: Application>(cluster: &Cluster, client: &Client, deployment: &Deployment<A>) -> Outcome<()> {
+    let mut dice = Dice::of(cluster.seed(), "splits");
+    sleep(Duration::from_secs(1)).await;
+    deployment.deploy_next_release();
+
+    for node in cluster.nodes() {
+        split_at_sampled_key(client, A::NAME, &mut dice).await?;
+        cluster.crash(node).await?;
+        cluster.restart(node).await?;
+        cluster.ready().await?;
+        sleep(Duration::from_secs(2)).await;
+    }
+
+    let (upgraded, split) = tokio::join!(deployment.upgrade(client), split_at_sampled_key(client, A::NAME, &mut dice));
+    upgraded?;
+    sleep(Duration::from_secs(1)).await;
+    split
+}
+
+/// Copies all keys into a new namespace as a restore does, in large writes that give rows and entries the same versions.
+async fn restore(client: &Client) -> Outcome<Client> {
+    let copy = client.create_namespace("restored", Default::default()).await?;
+    for rows in client.scan(ScanOptions::all()).fetch().await?.chunks(2000) {
+        copy.write(rows.iter().fold(WriteBatch::new(), |batch, row| batch.put(row.key.clone(), row.value.clone()))).await?;
+    }
+    Ok(copy)
+}
+
+fn run_through_a_deploy<A: Application>(seed: u64, scale: u64) {
+    Cluster::builder().seed(seed).within(Duration::from_secs(900)).run(async move |cluster| {
+        let deployment = install::<A>(&cluster, scale).await?;
+        let client = cluster.client().await?.with_timeout(REMOTE_TIMEOUT);
+
+        let instances = try_join_all(cluster.nodes().into_iter().map(|node| restarting(&cluster, node, &deployment)));
+        let rollout = async {
+            let rolled_out = roll_out(&cluster, &client, &deployment).await;
+            deployment.stop();
+            rolled_out
+        };
+        let (instances, rolled_out) = tokio::join!(instances, rollout);
+        rolled_out?;
+        assert!(instances?.iter().all(|figures| figures.commits > 0), "an instance of the next release has not committed");
+
+        deployment.check(&client).await?;
+        Ok(deployment.check_copy(&client, &restore(&client).await?).await?)
+    });
+}
+
+#[test]
+fn the_shop_matches_its_model_after_a_deploy_splits_and_a_restore() {
+    run_through_a_deploy::<Shop>(4, 1);
+}
+
+#[test]
+fn the_identity_provider_matches_its_model_after_a_deploy_splits_and_a_restore() {
+    run_through_a_deploy::<Identity>(5, 1);
 }
 
 #[test]
@@ -196,4 +270,7 @@ fn the_applications_run_with_ten_times_their_rows() {
     run_with_faults::<Shop>(seed, 10);
     run_with_faults::<Identity>(seed, 10);
     run_with_faults::<Jobs>(seed, 10);
+
+    run_through_a_deploy::<Shop>(seed, 10);
+    run_through_a_deploy::<Identity>(seed, 10);
 }

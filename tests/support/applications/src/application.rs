@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use kontiki_client::{Client, Error, Transaction};
+use kontiki_client::{Client, DecodeKey, EncodeKey, Error, Transaction};
+use kontiki_recipes::{Index, Table};
 use rand::rngs::SmallRng;
 
 /// Returns the time since the test began. It agrees on all instances, which `tokio::time` does not in a simulation.
@@ -43,6 +44,16 @@ pub trait Application: Sized + Send + Sync + 'static {
     /// Declares the tables.
     fn open(client: &Client, size: Size, clock: Clock) -> Result<Self, Error>;
 
+    /// Like [`Application::open`], for the next release, which shares the tables with the first.
+    fn open_next(client: &Client, size: Size, clock: Clock) -> Result<Self, Error> {
+        Self::open(client, size, clock)
+    }
+
+    /// Upgrades the tables, once only the next release runs.
+    fn upgrade(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Returns the requests that create the initial data.
     fn initial_requests(&self) -> Vec<Self::Request>;
 
@@ -64,6 +75,11 @@ pub trait Application: Sized + Send + Sync + 'static {
     /// Finishes that work once the requests have ended, and reads all data.
     fn stored<'a>(&'a self, model: &'a Self::Model) -> BoxFuture<'a, Result<Contents, Error>>;
 
+    /// Compares each index with its rows, once nothing writes to them.
+    fn check_indexes(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Returns what [`Application::stored`] must find.
     fn expected(&self, model: &Self::Model) -> Contents;
 }
@@ -76,4 +92,19 @@ pub(crate) fn list<K: Debug, V: Debug>(contents: &mut Contents, name: &str, rows
 /// Returns a row that the application has written before, or an error that names it.
 pub(crate) fn present<V>(row: Option<V>, name: &str) -> Result<V, Error> {
     row.ok_or_else(|| Error::other(format!("the {name} is missing")))
+}
+
+/// Fails unless an index with one value for each row has exactly the entries of its table's rows.
+pub(crate) async fn check_index<I, K, V>(index: &Index<I, K, V>, table: &Table<K, V>) -> Result<(), Error>
+where
+    I: EncodeKey,
+    K: EncodeKey + DecodeKey + Debug + 'static,
+    V: 'static,
+{
+    let mismatches = index.check().await?;
+    let counts = [index.range(..).count().await?, table.range(..).count().await?];
+    if mismatches.is_empty() && counts[0] == counts[1] {
+        return Ok(());
+    }
+    Err(Error::other(format!("{index:?} and its table have {counts:?} rows, and differ in {mismatches:?}")))
 }

@@ -54,13 +54,21 @@ pub struct Deployment<A: Application> {
     /// The index of a request is its id.
     requests: Mutex<Vec<(A::Request, Outcome)>>,
     is_stopping: AtomicBool,
+    starts_next_release: AtomicBool,
 }
 
 impl<A: Application> Deployment<A> {
     /// Creates the application's initial data.
     pub async fn install(client: &Client, size: Size, clock: Clock, seed: u64) -> Result<Arc<Self>, Error> {
         let next_seed = AtomicU64::new(seed << 32);
-        let deployment = Self { size, clock, next_seed, requests: Mutex::default(), is_stopping: AtomicBool::new(false) };
+        let deployment = Self {
+            size,
+            clock,
+            next_seed,
+            requests: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+            starts_next_release: AtomicBool::new(false),
+        };
 
         let client = client.with_timeout(BULK_TIMEOUT);
         let application = deployment.open(&client)?;
@@ -94,6 +102,26 @@ impl<A: Application> Deployment<A> {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
+    /// Makes the instances that start from now on run the next release.
+    pub fn deploy_next_release(&self) {
+        self.starts_next_release.store(true, Ordering::Relaxed);
+    }
+
+    /// Upgrades the tables. No instance of the first release may still run.
+    pub async fn upgrade(&self, client: &Client) -> Result<(), Error> {
+        self.open(&client.with_timeout(BULK_TIMEOUT))?.upgrade().await
+    }
+
+    /// Compares the data and the indexes of a restored copy with the model. Call it after [`Deployment::check`].
+    pub async fn check_copy(&self, original: &Client, copy: &Client) -> Result<(), Error> {
+        let application = self.open(&copy.with_timeout(BULK_TIMEOUT))?;
+        let journal = original.with_timeout(BULK_TIMEOUT).scan(ScanOptions::prefix(Self::journal())).fetch().await?;
+        let model = self.replay(&application, &journal).map_err(Error::other)?;
+
+        compare(&application.stored(&model).await?, &application.expected(&model)).map_err(Error::other)?;
+        application.check_indexes().await
+    }
+
     /// Compares all answers and data with the model. Call it once the instances have ended.
     pub async fn check(&self, client: &Client) -> Result<(), Error> {
         let client = client.with_timeout(BULK_TIMEOUT);
@@ -113,7 +141,8 @@ impl<A: Application> Deployment<A> {
     }
 
     fn open(&self, client: &Client) -> Result<A, Error> {
-        A::open(client, self.size, Arc::clone(&self.clock))
+        let open = if self.starts_next_release.load(Ordering::Relaxed) { A::open_next } else { A::open };
+        open(client, self.size, Arc::clone(&self.clock))
     }
 
     fn journal() -> Key {

@@ -14,7 +14,7 @@ use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::application::{Answer, Application, Clock, Contents, Size, Waited, list};
+use crate::application::{Answer, Application, Clock, Contents, Size, Waited, check_index, list, present};
 
 /// The users at scale 1.
 const USERS: u64 = 200;
@@ -31,6 +31,23 @@ struct User {
     mail: String,
     role: u64,
     sign_ins: u64,
+}
+
+/// A user of the next release.
+#[derive(Serialize, Deserialize)]
+struct NextUser {
+    mail: String,
+    role: u64,
+    sign_ins: u64,
+    /// The sign-ins that the next release has served. The first must keep this number.
+    #[serde(default)]
+    audited: u64,
+}
+
+/// What the next release adds.
+struct Next {
+    users: Table<u64, NextUser>,
+    by_role: Index<u64, u64, NextUser>,
 }
 
 /// A session, a token, or any other row that belongs to a user.
@@ -53,13 +70,15 @@ pub struct Identity {
     users: Table<u64, User>,
     by_mail: UniqueIndex<String, u64, User>,
     kinds: Vec<Grants>,
+    next: Option<Next>,
 }
 
 #[derive(Clone, Debug)]
 pub enum Request {
     /// Creates the users that do not exist, and returns them.
     Register(Range<u64>),
-    /// Finds a user by the mail address, adds a grant, and returns the user's role and number of sign-ins.
+    /// Finds a user by the mail address, adds a grant, and returns the user's role and number of sign-ins. The next
+    /// release also returns the number of audited ones.
     SignIn { user: u64, kind: usize, deadline: u64 },
     /// Extends the expired grants of a user that the sweep has not deleted yet, and returns them.
     Renew { user: u64 },
@@ -72,6 +91,7 @@ pub enum Request {
 #[derive(Default)]
 pub struct Model {
     users: BTreeMap<u64, User>,
+    audited: BTreeMap<u64, u64>,
     /// Each grant's kind and deadline. The sweep may have deleted an expired grant already.
     grants: BTreeMap<(u64, u64), (usize, u64)>,
 }
@@ -101,7 +121,15 @@ impl Identity {
         row.sign_ins += 1;
         self.users.put_in(tx, &user, &row).await?;
         self.kinds[kind].rows.put_in(tx, &(user, id), &Grant { user, deadline }).await?;
-        Ok(vec![row.role, row.sign_ins])
+
+        let mut answer = vec![row.role, row.sign_ins];
+        if let Some(next) = &self.next {
+            let mut row = present(next.users.get_in(tx, &user).await?, "user")?;
+            row.audited += 1;
+            next.users.put_in(tx, &user, &row).await?;
+            answer.push(row.audited);
+        }
+        Ok(answer)
     }
 
     async fn renew(&self, tx: &mut Transaction, user: u64) -> Result<Answer, Error> {
@@ -176,11 +204,18 @@ impl Model {
         created
     }
 
-    fn sign_in(&mut self, id: u64, user: u64, kind: usize, deadline: u64) -> Answer {
+    fn sign_in(&mut self, id: u64, user: u64, kind: usize, deadline: u64, is_audited: bool) -> Answer {
         let Some(row) = self.users.get_mut(&user) else { return vec![] };
         row.sign_ins += 1;
         self.grants.insert((user, id), (kind, deadline));
-        vec![row.role, row.sign_ins]
+
+        let mut answer = vec![row.role, row.sign_ins];
+        if is_audited {
+            let audited = self.audited.entry(user).or_default();
+            *audited += 1;
+            answer.push(*audited);
+        }
+        answer
     }
 
     /// The sweep has deleted the expired grants that the request did not find.
@@ -212,6 +247,7 @@ impl Model {
 
         self.grants.retain(|(owner, _), _| *owner != user);
         self.users.remove(&user);
+        self.audited.remove(&user);
         vec![unexpired as u64]
     }
 }
@@ -234,7 +270,34 @@ impl Application for Identity {
         };
         // A cascade reads one range for each kind.
         let kinds = (0..size.ranges_max.min(18)).map(grants).collect::<Result<_, Error>>()?;
-        Ok(Self { scale: size.scale, users, by_mail, kinds })
+        Ok(Self { scale: size.scale, users, by_mail, kinds, next: None })
+    }
+
+    fn open_next(client: &Client, size: Size, clock: Clock) -> Result<Self, Error> {
+        let users = Table::<u64, User>::new(client, "identity/users")?.version(2);
+        let by_mail = users.unique_index("mail", |user| user.mail.clone())?;
+        users.index("role", |user| user.role)?;
+
+        let next = Table::<u64, NextUser>::new(client, "identity/users")?.version(2);
+        next.unique_index("mail", |user| user.mail.clone())?;
+        let next = Some(Next { by_role: next.index("role", |user| user.role)?, users: next });
+        Ok(Self { users, by_mail, next, ..Self::open(client, size, clock)? })
+    }
+
+    fn upgrade(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async { present(self.next.as_ref(), "next release")?.users.upgrade(|_, user| Ok(user)).await.map(drop) })
+    }
+
+    fn check_indexes(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async {
+            check_index(&self.by_mail, &self.users).await?;
+            for grants in &self.kinds {
+                check_index(&grants.by_user, &grants.rows).await?;
+                check_index(&grants.by_deadline, &grants.rows).await?;
+            }
+            let Some(next) = &self.next else { return Ok(()) };
+            check_index(&next.by_role, &next.users).await
+        })
     }
 
     fn initial_requests(&self) -> Vec<Request> {
@@ -271,7 +334,7 @@ impl Application for Identity {
     fn apply(&self, model: &mut Model, id: u64, request: &Request, given: &[u64]) -> Answer {
         match request.clone() {
             Request::Register(users) => model.register(users),
-            Request::SignIn { user, kind, deadline } => model.sign_in(id, user, kind, deadline),
+            Request::SignIn { user, kind, deadline } => model.sign_in(id, user, kind, deadline, given.len() == 3),
             Request::Renew { user } => model.renew(user, given),
             Request::SetRole { users, role } => model.set_role(users, role),
             Request::Delete { user } => model.delete(user),

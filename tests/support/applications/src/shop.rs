@@ -12,7 +12,7 @@ use rand::Rng as _;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 
-use crate::application::{Answer, Application, Clock, Contents, Size, list, present};
+use crate::application::{Answer, Application, Clock, Contents, Size, check_index, list, present};
 
 const WAREHOUSE: u64 = 1;
 const LINES_PER_ORDER: usize = 10;
@@ -59,6 +59,7 @@ pub struct Shop {
     /// The number of each item that was sold.
     sold: Table<u64, u64>,
     order: Table<(u64, u64), Order>,
+    by_customer: Index<u64, (u64, u64), Order>,
     undelivered: Table<(u64, u64), bool>,
     line: Table<(u64, u64, u64), Line>,
 }
@@ -94,6 +95,28 @@ pub struct Model {
 }
 
 impl Shop {
+    fn open_at(client: &Client, size: Size, version: u32) -> Result<Self, Error> {
+        let customer = Table::<_, Customer>::new(client, "shop/customer")?.version(version);
+        let by_name = customer.index("name", |customer| (customer.district, customer.name))?;
+        let order = Table::<_, Order>::new(client, "shop/order")?.version(version);
+        let by_customer = order.index("customer", |order| order.customer)?;
+
+        Ok(Self {
+            // A delivery reads two ranges in each district.
+            districts: (size.ranges_max / 2).min(10),
+            scale: size.scale,
+            warehouse: Table::new(client, "shop/warehouse")?.version(version),
+            district: Table::new(client, "shop/district")?.version(version),
+            customer,
+            by_name,
+            sold: Table::new(client, "shop/sold")?.version(version),
+            order,
+            by_customer,
+            undelivered: Table::new(client, "shop/undelivered")?.version(version),
+            line: Table::new(client, "shop/line")?.version(version),
+        })
+    }
+
     fn customers_of(&self, district: u64) -> Vec<((u64, u64), Customer)> {
         let customer = |number| ((district, number), Customer { district, name: number / CUSTOMERS_PER_NAME, balance: 0 });
         (0..CUSTOMERS * self.scale).map(customer).collect()
@@ -224,23 +247,24 @@ impl Application for Shop {
     const NAME: &'static str = "shop";
 
     fn open(client: &Client, size: Size, _: Clock) -> Result<Self, Error> {
-        let customer = Table::<_, Customer>::new(client, "shop/customer")?.version(1);
-        let by_name = customer.index("name", |customer| (customer.district, customer.name))?;
-        let order = Table::<_, Order>::new(client, "shop/order")?.version(1);
-        order.index("customer", |order| order.customer)?;
+        Self::open_at(client, size, 1)
+    }
 
-        Ok(Self {
-            // A delivery reads two ranges in each district.
-            districts: (size.ranges_max / 2).min(10),
-            scale: size.scale,
-            warehouse: Table::new(client, "shop/warehouse")?.version(1),
-            district: Table::new(client, "shop/district")?.version(1),
-            customer,
-            by_name,
-            sold: Table::new(client, "shop/sold")?.version(1),
-            order,
-            undelivered: Table::new(client, "shop/undelivered")?.version(1),
-            line: Table::new(client, "shop/line")?.version(1),
+    fn open_next(client: &Client, size: Size, _: Clock) -> Result<Self, Error> {
+        Self::open_at(client, size, 2)
+    }
+
+    fn upgrade(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async {
+            self.customer.upgrade(|_, customer| Ok(customer)).await?;
+            self.order.upgrade(|_, order| Ok(order)).await.map(drop)
+        })
+    }
+
+    fn check_indexes(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async {
+            check_index(&self.by_name, &self.customer).await?;
+            check_index(&self.by_customer, &self.order).await
         })
     }
 
