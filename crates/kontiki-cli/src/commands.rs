@@ -32,6 +32,7 @@ mod restore;
 mod server;
 mod slow;
 mod systemd;
+mod tables;
 mod txn;
 mod user;
 mod watch;
@@ -79,15 +80,18 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Completions(shell) => completions(shell),
         Task::ManPages(dir) => man_pages::write(&dir),
         Task::Get { key, raw, level } => explain.run(keys::get(&with_keys().await?, output, key, raw, level)).await,
-        Task::Put { key, value, expiry, conditions } => {
-            explain.run(keys::put(&with_keys().await?, output, key, value, expiry, conditions)).await
+        Task::Put { key, value, expiry, conditions, force } => {
+            explain.run(keys::put(&with_keys().await?, output, key, value, expiry, conditions, force)).await
         }
-        Task::Add { key, increment, conditions } => {
-            explain.run(keys::add(&with_keys().await?, output, key, increment, conditions)).await
+        Task::Add { key, increment, conditions, force } => {
+            explain.run(keys::add(&with_keys().await?, output, key, increment, conditions, force)).await
         }
         Task::Ttl(key) => keys::ttl(&with_keys().await?, output, key).await,
-        Task::Delete { key, conditions } => explain.run(keys::delete(&with_keys().await?, output, key, conditions)).await,
-        Task::DeleteRange(span) => explain.run(keys::delete_range(&with_keys().await?, output, span)).await,
+        Task::Touch(key, ttl) => keys::touch(&with_keys().await?, output, key, ttl).await,
+        Task::Delete { key, conditions, force } => {
+            explain.run(keys::delete(&with_keys().await?, output, key, conditions, force)).await
+        }
+        Task::DeleteRange { span, force } => explain.run(keys::delete_range(&with_keys().await?, output, span, force)).await,
         Task::Scan(scan) => explain.run(keys::scan(&with_keys().await?, output, scan)).await,
         Task::Watch { options, keys_only } => watch::run(&with_keys().await?, output, options, keys_only).await,
         Task::Lock(name, asked) => match lock::parent() {

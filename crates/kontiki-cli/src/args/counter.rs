@@ -29,6 +29,9 @@ pub struct AddArgs {
     /// The TTL of the key if this add creates it: 500ms to 366d. An existing key keeps its TTL or lease
     #[arg(long, value_name = "TIME", value_parser = super::coordination::ttl)]
     pub ttl: Option<Duration>,
+    /// Write even to part of a typed table with indexes, whose lookups then fail until the application upgrades it
+    #[arg(long)]
+    pub force: bool,
     #[command(flatten)]
     pub conditions: ConditionArgs,
 }

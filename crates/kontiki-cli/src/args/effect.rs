@@ -50,8 +50,9 @@ fn obeyed(task: &Task) -> Vec<Options> {
         | Task::Put { .. }
         | Task::Add { .. }
         | Task::Ttl(_)
+        | Task::Touch(..)
         | Task::Delete { .. }
-        | Task::DeleteRange(_)
+        | Task::DeleteRange { .. }
         | Task::Scan(_)
         | Task::Watch { .. }
         | Task::Lock(..)

@@ -95,6 +95,8 @@ pub enum Task {
         expiry: Expiry,
         /// The conditions that the key must meet for the write to be applied.
         conditions: Vec<Condition>,
+        /// Whether to write even to part of an indexed table.
+        force: bool,
     },
     /// Add to a counter.
     Add {
@@ -104,18 +106,29 @@ pub enum Task {
         increment: Increment,
         /// The conditions that the key must meet for the write to be applied.
         conditions: Vec<Condition>,
+        /// Whether to write even to part of an indexed table.
+        force: bool,
     },
     /// Print the remaining TTL of a key.
     Ttl(Bytes),
+    /// Give a key a new TTL.
+    Touch(Bytes, Duration),
     /// Remove one key.
     Delete {
         /// The key.
         key: Bytes,
         /// The conditions that the key must meet for the delete to be applied.
         conditions: Vec<Condition>,
+        /// Whether to write even to part of an indexed table.
+        force: bool,
     },
     /// Remove a range.
-    DeleteRange(KeySpan),
+    DeleteRange {
+        /// The keys.
+        span: KeySpan,
+        /// Whether to write even to part of an indexed table.
+        force: bool,
+    },
     /// List rows.
     Scan(Scan),
     /// Watch keys, and print each write to them.
@@ -232,6 +245,8 @@ pub struct Import {
     pub state: Option<PathBuf>,
     /// Whether to ignore the checkpoint and start over.
     pub restart: bool,
+    /// Whether to write even to part of an indexed table.
+    pub force: bool,
     /// The maximum number of puts in flight.
     pub concurrency: usize,
     /// How long to keep retrying one row.
@@ -381,9 +396,11 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         Command::Add(args) => Task::Add {
             key: key_of(&args.key, encoding)?,
             increment: args.increment()?,
+            force: args.force,
             conditions: conditions(args.conditions, encoding)?,
         },
         Command::Ttl { key } => Task::Ttl(key_of(&key, encoding)?),
+        Command::Touch { key, ttl } => Task::Touch(key_of(&key, encoding)?, ttl),
         Command::Delete(args) => delete(args, encoding)?,
         Command::Scan(args) => Task::Scan(Scan {
             span: span(&args.range, encoding)?,
@@ -483,19 +500,25 @@ fn put(args: PutArgs, encoding: Encoding) -> Result<Task, Failure> {
         (None, None) => return Err(Failure::usage("no value; give one, or --value-file")),
     };
     let expiry = if args.keep_ttl { Expiry::Kept } else { args.ttl.map_or(Expiry::Never, Expiry::After) };
-    Ok(Task::Put { key: key_of(&args.key, encoding)?, value, expiry, conditions: conditions(args.conditions, encoding)? })
+    Ok(Task::Put {
+        key: key_of(&args.key, encoding)?,
+        value,
+        expiry,
+        conditions: conditions(args.conditions, encoding)?,
+        force: args.force,
+    })
 }
 
 fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
     let conditions = conditions(args.conditions, encoding)?;
     if let Some(typed) = args.key {
-        return Ok(Task::Delete { key: key_of(&typed, encoding)?, conditions });
+        return Ok(Task::Delete { key: key_of(&typed, encoding)?, conditions, force: args.force });
     }
     if !conditions.is_empty() {
         return Err(Failure::usage("conditions apply to one key; they cannot be combined with --prefix, --range or --all"));
     }
     if args.all {
-        return Ok(Task::DeleteRange(KeySpan::default()));
+        return Ok(Task::DeleteRange { span: KeySpan::default(), force: args.force });
     }
     let range = match args.range.as_deref() {
         Some([start, end]) => RangeArgs { prefix: None, start: Some(start.clone()), end: Some(end.clone()) },
@@ -505,7 +528,7 @@ fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
     if span.start.is_empty() && span.end.is_empty() {
         return Err(Failure::usage("this would remove every key; if that is intended, use --all"));
     }
-    Ok(Task::DeleteRange(span))
+    Ok(Task::DeleteRange { span, force: args.force })
 }
 
 fn conditions(args: ConditionArgs, encoding: Encoding) -> Result<Vec<Condition>, Failure> {
@@ -569,7 +592,7 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
     let restart = args.restart;
     let concurrency = args.concurrency as usize;
     let retry_timeout = args.patience;
-    Task::Import(Import { file, state, restart, concurrency, retry_timeout })
+    Task::Import(Import { file, state, restart, force: args.force, concurrency, retry_timeout })
 }
 
 fn export(args: ExportArgs, encoding: Encoding) -> Result<Task, Failure> {

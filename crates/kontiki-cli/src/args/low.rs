@@ -182,6 +182,14 @@ pub enum Command {
         /// The key
         key: String,
     },
+    /// Give a key a new TTL without sending its value; an absent key stays absent
+    Touch {
+        /// The key
+        key: String,
+        /// Expire the key after this time: 500ms to 366d
+        #[arg(value_name = "TIME", value_parser = super::coordination::ttl)]
+        ttl: Duration,
+    },
     /// Delete a key, or many: --prefix, --range or --all
     Delete(DeleteArgs),
     /// List keys and values in key order, from one snapshot of all partitions
@@ -324,6 +332,9 @@ pub struct PutArgs {
     /// Keep the key's remaining TTL or its lease; a new key gets neither
     #[arg(long, conflicts_with = "ttl")]
     pub keep_ttl: bool,
+    /// Write even to part of a typed table with indexes, whose lookups then fail until the application upgrades it
+    #[arg(long)]
+    pub force: bool,
     #[command(flatten)]
     pub conditions: ConditionArgs,
 }
@@ -346,6 +357,9 @@ pub struct DeleteArgs {
     /// Delete all keys from START (inclusive) to END (exclusive)
     #[arg(long, num_args = 2, value_names = ["START", "END"], conflicts_with = "key")]
     pub range: Option<Vec<String>>,
+    /// Write even to part of a typed table with indexes, whose lookups then fail until the application upgrades it
+    #[arg(long)]
+    pub force: bool,
     #[command(flatten)]
     pub conditions: ConditionArgs,
 }
@@ -389,6 +403,9 @@ pub struct ImportArgs {
     /// Forget the checkpoint and import from the start
     #[arg(long)]
     pub restart: bool,
+    /// Write even to part of a typed table with indexes, whose lookups then fail until the application upgrades it
+    #[arg(long)]
+    pub force: bool,
     /// Number of concurrent puts
     #[arg(long, default_value_t = 64, value_parser = amounts::within::<1, 4096>, value_name = "N")]
     pub concurrency: u32,

@@ -12,6 +12,7 @@ use std::collections::HashSet;
 use std::future::Future;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -25,6 +26,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::lines::{InputRow, Lines};
+use super::tables::ImportGuard;
 use crate::args::Import;
 use crate::checkpoint::Checkpoint;
 use crate::encoding::Encoding;
@@ -157,7 +159,8 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let started = Instant::now();
     let bar = bar(lines.size_bytes);
     let mut progress = Progress::new(start, import.state.clone(), bar);
-    let put = putter(client.clone(), import.retry_timeout);
+    let guard = Arc::new(ImportGuard::new(client, import.force));
+    let put = putter(client.clone(), Arc::clone(&guard), import.retry_timeout);
 
     // After the first signal, the import waits for the puts in flight. A second signal stops it at once.
     let ended = tokio::select! {
@@ -176,6 +179,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
         return Err(failure.with_advice(advice).into());
     }
 
+    guard.finish().await?;
     if let Some(Err(failure)) = import.state.as_deref().map(Checkpoint::remove) {
         say(&format!("kontiki: {failure}; remove it, or the next import of this file begins at its end"));
     }
@@ -201,17 +205,20 @@ fn interrupted(times: usize) -> impl Future<Output = ()> {
 /// is retried even after an ambiguous result.
 fn putter(
     client: Client,
+    guard: Arc<ImportGuard>,
     retry_timeout: Duration,
 ) -> impl Fn(SavedRow) -> futures::future::BoxFuture<'static, Result<(), Error>> {
     move |row| {
         let client = client.clone();
+        let guard = Arc::clone(&guard);
         Box::pin(async move {
             let until = Instant::now() + retry_timeout;
             loop {
-                let error = match client.write(row.clone().put(WriteBatch::new())).await {
-                    Ok(_) => return Ok(()),
-                    Err(error) => error,
+                let written = match guard.admits(&row.key, &row.value).await {
+                    Ok(true) => client.write(row.clone().put(WriteBatch::new())).await.map(drop),
+                    skipped => skipped.map(drop),
                 };
+                let Err(error) = written else { return Ok(()) };
 
                 // This is narrower than `Error::is_retryable`, so that a storage fault is reported immediately.
                 let is_transient = matches!(

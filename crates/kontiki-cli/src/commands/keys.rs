@@ -1,6 +1,7 @@
-//! `get`, `put`, `add`, `ttl`, `delete`, `scan`: one call each.
+//! `get`, `put`, `add`, `ttl`, `touch`, `delete`, `scan`: one call each.
 
 use std::error::Error as _;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -8,6 +9,7 @@ use kontiki::{AddRefusal, CallError, Error, Increment, OpResult, ReadLevel, Reje
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use serde_json::{Map, Value, json};
 
+use super::tables;
 use crate::args::{Condition, Expiry, KeySpan, OutputFormat, Scan, Source};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Output, Stop};
@@ -43,6 +45,7 @@ pub async fn put(
     value: Source,
     expiry: Expiry,
     conditions: Vec<Condition>,
+    force: bool,
 ) -> Result<(), Stop> {
     let value = read_value(value).await?;
     let options: Vec<_> = conditions.iter().map(Condition::option).collect();
@@ -53,6 +56,7 @@ pub async fn put(
         Expiry::Kept => (batch.put_keeping_ttl(key.clone(), value), String::new()),
     };
 
+    let batch = batch.and(tables::guard_key(client, &key, force).await?);
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let version = seen.value.version;
     output.confirm(
@@ -74,9 +78,11 @@ pub async fn add(
     key: Bytes,
     increment: Increment,
     conditions: Vec<Condition>,
+    force: bool,
 ) -> Result<(), Stop> {
     let options: Vec<_> = conditions.iter().map(Condition::option).collect();
     let batch = conditional(&key, conditions).add(key.clone(), increment);
+    let batch = batch.and(tables::guard_key(client, &key, force).await?);
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let value = seen.value.results.first().and_then(OpResult::number);
     let value = value.ok_or_else(|| Failure::internal("the node answered an add with another kind of result"))?;
@@ -103,6 +109,22 @@ pub async fn ttl(client: &Client, output: Output, key: Bytes) -> Result<(), Stop
     object.insert("left_ms".to_owned(), left_ms.into());
     object.insert("lease".to_owned(), lease.into());
     output.print(|| human, || Value::Object(object))
+}
+
+/// Gives a key a new TTL. Fails with exit code 1 if the key does not exist.
+pub async fn touch(client: &Client, output: Output, key: Bytes, ttl: Duration) -> Result<(), Stop> {
+    if !client.touch(key.clone(), ttl).await? {
+        return Err(missing(output, &key).into());
+    }
+    output.confirm(
+        || format!("`{}` expires in {}", output.encoding.show(&key), humantime::format_duration(ttl)),
+        || {
+            let mut object = Map::new();
+            output.encoding.add_field(&mut object, "key", &key);
+            object.insert("left_ms".to_owned(), (ttl.as_millis() as u64).into());
+            Value::Object(object)
+        },
+    )
 }
 
 fn missing(output: Output, key: &[u8]) -> Failure {
@@ -153,11 +175,12 @@ fn refused(error: Error, options: &[&str]) -> Failure {
 }
 
 /// Deletes a key. A missing key is not a failure.
-pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec<Condition>) -> Result<(), Stop> {
+pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec<Condition>, force: bool) -> Result<(), Stop> {
     let options: Vec<_> = conditions.iter().map(Condition::option).collect();
     let batch = conditional(&key, conditions).delete(key.clone());
+    let batch = batch.and(tables::guard_key(client, &key, force).await?);
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
-    let existed = matches!(seen.value.results.as_slice(), [OpResult::Deleted { existed: true }]);
+    let existed = matches!(seen.value.results.first(), Some(OpResult::Deleted { existed: true }));
     let version = seen.value.version;
     output.confirm(
         || {
@@ -176,7 +199,8 @@ pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec
 }
 
 /// Removes a range.
-pub async fn delete_range(client: &Client, output: Output, span: KeySpan) -> Result<(), Stop> {
+pub async fn delete_range(client: &Client, output: Output, span: KeySpan, force: bool) -> Result<(), Stop> {
+    tables::guard_range(client, &span, force).await?;
     let done = client.delete_range(span.start, span.end).await;
     let count = done.map_err(|error| {
         Failure::from(error).with_advice("some keys of the range may be gone already: run it again to finish")

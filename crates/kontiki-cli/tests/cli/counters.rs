@@ -1,4 +1,4 @@
-//! `add`, `ttl` and `put --keep-ttl`.
+//! `add`, `ttl`, `touch` and `put --keep-ttl`.
 
 use std::process::Stdio;
 
@@ -16,6 +16,9 @@ async fn adds_count_within_bounds_and_keep_a_ttl() {
     assert_eq!(json("add n +2").await["value"], "-3");
 
     ok("put name Anna").await;
+    ok("put code 1").await;
+    assert_eq!(ok("touch code 2h").await, "`code` expires in 2h\n");
+    assert!(json("ttl code").await["left_ms"].as_u64() > Some(3_600_000));
     for (line, code, words) in [
         ("add n 4 --max 0", 1, "the add to `n` is refused"),
         ("-o json add n -1 --min -3", 1, "out_of_bounds"),
@@ -25,6 +28,7 @@ async fn adds_count_within_bounds_and_keep_a_ttl() {
         ("add n 1.5", 2, "give a whole number from"),
         ("add n --min 2 --max 1", 2, "--min 2 is above --max 1"),
         ("put n 1 --keep-ttl --ttl 1h", 2, "cannot be used with"),
+        ("touch absent 1h", 1, "`absent` is not there"),
         ("ttl absent", 1, "`absent` is not there"),
     ] {
         let (found, out, err) = server.run(&line.split(' ').collect::<Vec<_>>()).await;

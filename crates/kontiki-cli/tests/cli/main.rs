@@ -19,6 +19,7 @@ mod partitions;
 mod reference;
 mod shell;
 mod signals;
+mod tables;
 mod traces;
 mod variables;
 

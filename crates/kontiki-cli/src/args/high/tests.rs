@@ -33,7 +33,7 @@ fn ranges_have_both_ends() {
     ];
     for (line, start, end) in spans {
         let span = match task_of(line).expect(line) {
-            Task::Scan(Scan { span, .. }) | Task::Export(Export { span, .. }) | Task::DeleteRange(span) => span,
+            Task::Scan(Scan { span, .. }) | Task::Export(Export { span, .. }) | Task::DeleteRange { span, .. } => span,
             other => panic!("{line} is {other:?}"),
         };
         assert_eq!(span, KeySpan { start: Bytes::from(start.to_owned()), end: Bytes::from(end.to_owned()) }, "{line}");
