@@ -42,7 +42,8 @@ commands!(
     TrackEvictions,
     AdoptSession,
     Check,
-    Raised
+    Raised,
+    Strict
 );
 
 /// Returns the encoded commands that the nodes of a sample apply when they start.

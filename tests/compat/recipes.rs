@@ -47,7 +47,7 @@ fn users(client: &Client, name: &str, version: u32) -> Users {
 }
 
 fn cache(client: &Client) -> Table<(String, u32), String> {
-    Table::new(client, "cache").expect("a name")
+    Table::new(client, "cache").expect("a name").plain()
 }
 
 /// Writes a table with indexes, one whose upgrade is unfinished, one without a version, and a watched value.

@@ -513,6 +513,13 @@ def test_only_the_calls_that_say_so_delete_without_a_bound(db):
     assert (db.delete_from("b"), db.delete_all()) == (2, 1)
 
 
+def test_touch_replaces_the_expiry_and_creates_no_key(db):
+    with db.lease("k", ttl=HOUR) as lease:
+        db.put("k", "v", lease=lease)
+        assert db.touch("k", HOUR) and not db.touch("absent", HOUR)
+    assert [(row.key, row.value) for row in db.scan()] == [(b"k", b"v")]
+
+
 def test_lease_reports_its_loss(db, kontiki_node, kontiki_namespace):
     with db.lease("k", ttl=HOUR) as lease:
         assert not lease.wait_lost(0.05) and not lease.has_ended

@@ -96,6 +96,8 @@ impl Level {
     pub const KEPT_TTLS: Self = Self(18);
     /// Checks that replace a diverged replica only if their request says so. An older leader ignores that field.
     pub const KEEPING_CHECKS: Self = Self(18);
+    /// The operation that gives a key a new TTL without its value.
+    pub const TOUCH: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 }
