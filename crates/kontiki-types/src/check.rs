@@ -19,6 +19,7 @@ pub const DIVERGED: &str = "it has diverged from the majority";
 
 /// The log entries of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "`Command` holds it in a box")]
 pub enum CheckCommand {
     /// Makes each replica keep an engine snapshot of its state as of this entry. The reply is `Reply::CheckBegun`. Rejected while
     /// a replica that an earlier check found to differ is still waiting to be removed.

@@ -20,7 +20,7 @@ use crate::base::small_file::{self, io_error};
 use crate::directory::identity::Identity;
 
 /// The small files that belong to one node, in the order in which they are moved.
-const FILES: [&str; 11] = [
+const FILES: [&str; 10] = [
     JOINING_FILE,
     STARTS_FILE,
     LINEAGE_FILE,

@@ -38,7 +38,7 @@ impl ApplyContext<'_, '_> {
 
     /// Returns a key's value after the operations planned so far, and plans to keep its expiry. The caller must plan the
     /// key's new row.
-    fn plan_update(&self, key: &Bytes, plan: &mut Plan) -> Result<Option<Bytes>, Fault> {
+    pub(super) fn plan_update(&self, key: &Bytes, plan: &mut Plan) -> Result<Option<Bytes>, Fault> {
         if let Some(planned) = plan.rows.get(key) {
             return Ok(planned.clone());
         }
