@@ -149,8 +149,8 @@ async fn generated_requests_are_answered_as_by_etcd() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn by_default_no_web_page_may_call_even_under_its_own_host_name() {
-    let http = kontiki_tests::ports::free_addr();
-    let fronts = Fronts::start(1, &[("--http", &http)]).await;
+    let http: &str = kontiki_tests::ports::free_addr().leak();
+    let fronts = Fronts::start(1, &[("--http", http)]).await;
     let etcd = &fronts.at[0].addr;
     let status = async |addr: &str, method: &str, path: &str, headers: Value| {
         let case = json!({"method": method, "path": path, "headers": headers, "body": r#"{"key":"YQ=="}"#});
@@ -162,7 +162,7 @@ async fn by_default_no_web_page_may_call_even_under_its_own_host_name() {
         let socket = json!({"origin": origin, "connection": "upgrade", "upgrade": "websocket"});
         assert_eq!(status(etcd, "GET", "/v3/watch", socket).await, 403);
     }
-    for addr in [etcd, &http] {
+    for addr in [etcd.as_str(), http] {
         assert_eq!(status(addr, "GET", "/metrics", json!({"host": "page.example", "accept-language": "en"})).await, 403);
         assert_eq!(status(addr, "GET", "/metrics", json!({"host": "localhost", "accept-language": "en"})).await, 200);
         assert_eq!(status(addr, "GET", "/metrics", json!({"host": "node.example"})).await, 200);

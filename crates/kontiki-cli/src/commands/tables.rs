@@ -95,12 +95,14 @@ pub async fn guard_range(client: &Client, span: &KeySpan, force: bool) -> Result
     Ok(())
 }
 
+/// A table as an import has first seen it, and whether the import has forced a write to it.
+type Seen = (Table, bool);
+
 /// Checks the rows of an import. A table that did not exist when the import met it is being copied, which needs no check.
 pub struct ImportGuard {
     client: Client,
     force: bool,
-    /// Each table as the import has first seen it, and whether it has forced a write to it.
-    tables: Mutex<BTreeMap<Vec<u8>, Option<(Table, bool)>>>,
+    tables: Mutex<BTreeMap<Vec<u8>, Option<Seen>>>,
 }
 
 impl ImportGuard {

@@ -134,7 +134,7 @@ impl Watcher {
         let order = dice.below(4);
         let rows_first = dice.chance(2, 3);
         let with_previous = dice.chance(1, 4);
-        let in_order = order % 2 == 0;
+        let in_order = order.is_multiple_of(2);
         let newest_only = order < 2 && dice.chance(2, 3);
         WatcherState {
             start,
