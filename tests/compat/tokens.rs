@@ -1,7 +1,8 @@
-//! A saved backup of format 9 keeps the secret that its token belongs to.
+//! A restored token belongs to the secret that its backup names, or else to that of the new cluster.
 
-use kontiki::access::AuthorityId;
-use kontiki::{Node, Secret};
+use kontiki::access::{AuthorityId, Right};
+use kontiki::{Client, ClientOptions, Error, Level, Node, Secret};
+use kontiki_launcher::DEADLINE;
 
 use super::sample;
 
@@ -17,4 +18,26 @@ async fn a_saved_token_stays_bound_to_its_secret() {
     assert_eq!(users["ann"].keys[0].authority, Some(AuthorityId(0xc5d6_c2cd_bbe9_88a1_u64.to_be_bytes())));
     assert_eq!(node.client().get("kept").await.expect("read").expect("it is there").value, "1");
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_without_an_authority_works_after_a_restore() -> Result<(), Error> {
+    let scratch = tempfile::tempdir().expect("a folder");
+    let at = |name: &str| scratch.path().join(name);
+    let builder = |name: &str| Node::builder(at(name)).listen("127.0.0.1:0").secret(Secret::from_bytes([2; 32]));
+
+    let old = builder("old").level_max(Level(17)).start().await?;
+    let root = old.client().with_timeout(DEADLINE);
+    let (token, _) = root.add_user("ann", None).await?;
+    root.grant("ann", [Right::Write.everywhere()]).await?;
+    let backup = kontiki_backup::Backup::new(&root, at("backup")).run().await?;
+    old.stop().await;
+
+    kontiki_backup::Restore::new(&backup.location).into_directory(at("restored")).run().await?;
+    let restored = builder("restored").start().await?;
+    restored.ready(DEADLINE).await?;
+    let options = ClientOptions { token: Some(token), timeout: DEADLINE, ..ClientOptions::default() };
+    Client::connect_with([restored.addr()], options).await?.put("k", "v").await?;
+    restored.stop().await;
+    Ok(())
 }

@@ -221,7 +221,7 @@ async fn a_token_from_a_lower_level_ends_with_its_secret_also_in_a_restored_clus
     let mut cluster = Cluster::prepare(1, Cuts::Even(1));
     let [old, new] = [(); 2].map(|()| Secret::generate().unwrap());
     cluster.node(1).set_env("KONTIKI_SECRET", old.expose());
-    cluster.node(1).set("--level-max", "17");
+    cluster.node(1).add("--level-max", "17");
     cluster.start_all();
     cluster.all_ready().await;
     let root = cluster.client_with(ClientOptions { secret: Some(old.clone()), timeout: DEADLINE, ..Default::default() }).await;

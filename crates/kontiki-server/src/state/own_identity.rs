@@ -12,6 +12,7 @@ use kontiki_types::{
 };
 use tokio::time::Instant;
 
+use crate::base::options::LISTEN_ANYWHERE;
 use crate::directory::cluster_ids::is_derived;
 use crate::directory::identity::Identity;
 use crate::state::{MapCopy, Replicas};
@@ -102,6 +103,11 @@ impl OwnIdentity {
             incarnation: self.incarnation(),
             state: self.map.current().node(self.node()).map(|known| known.state).unwrap_or_default(),
         }
+    }
+
+    /// Whether the node listens for gRPC.
+    pub(crate) fn has_port(&self) -> bool {
+        self.start.listening != LISTEN_ANYWHERE
     }
 
     /// Returns the address at which callers would look for this node, if the map lists the node.

@@ -13,7 +13,7 @@ use kontiki_storage::system::access::{
     head_is, put_former_pinned_names, put_head, read_former_pinned_names, set_namespace, set_user,
 };
 use kontiki_tls::{authority_id, sha256};
-use kontiki_types::access::{AccessChange, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead, UserKey};
+use kontiki_types::access::{AccessChange, AuthorityId, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead, UserKey};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
@@ -75,7 +75,7 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
     if let AccessChange::AddUser { user, key: Some(given) } = change
         && let Some(added) = rules.users.get_mut(user).and_then(|user| user.keys.last_mut())
     {
-        let authority = given.authority.or_else(|| authority_id(&this.access.own().authority));
+        let authority = given.authority.or_else(|| authority_for_tokens(this));
         *added = UserKey { authority: authority.filter(|_| this.level.allows(Level::TOKEN_AUTHORITIES)), ..*given };
     }
     let ops = change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().collect();
@@ -312,17 +312,24 @@ pub(crate) async fn register_keys(access: &Access, level: &ClusterLevel, system:
     }
 }
 
+/// Returns the authority for tokens that have none. A node without a port offers none, because `restore` and `recover` run such a
+/// node with a throwaway secret.
+fn authority_for_tokens(this: &ThisNode) -> Option<AuthorityId> {
+    authority_id(&this.access.own().authority).filter(|_| this.own.has_port())
+}
+
 /// Binds the tokens that have no authority to that of the newest secret, so that they end with it. They were issued before the
 /// cluster had a secret, or at a lower cluster level.
-pub(crate) async fn bind_tokens(access: &Access, level: &ClusterLevel, system: &Group) {
+pub(crate) async fn bind_tokens(this: &ThisNode, system: &Group) {
+    let access = &this.access;
     let policy = Arc::clone(&access.policy());
     let Rules { head: before, users } = policy.rules();
     let unbound = users.iter().filter(|(_, user)| user.keys.iter().any(|key| key.authority.is_none()));
     let unbound: Vec<_> = unbound.take(BOUND_AT_ONCE).collect();
-    if unbound.is_empty() || !level.allows(Level::TOKEN_AUTHORITIES) {
+    if unbound.is_empty() || !this.level.allows(Level::TOKEN_AUTHORITIES) {
         return;
     }
-    let Some(authority) = authority_id(&access.own().authority) else { return };
+    let Some(authority) = authority_for_tokens(this) else { return };
     let Ok(_one_at_a_time) = access.changing.try_lock() else { return };
 
     let mut ops = vec![put_head(&RulesHead { version: before.version + 1, ..before.clone() })];

@@ -183,7 +183,7 @@ impl Driver {
         let statuses = of_the_right_nodes(&map, statuses);
         let all_known = record(&self.this.network, &self.this.own, system, &map, &statuses).await;
         access_change::register_keys(&self.this.access, &self.this.level, system, &statuses).await;
-        access_change::bind_tokens(&self.this.access, &self.this.level, system).await;
+        access_change::bind_tokens(&self.this, system).await;
         let answering = statuses.iter().filter(|(_, status)| status.is_ok() && map.level >= Level::SPLITS);
         let answering: Vec<_> = answering.map(|(info, _)| info.id).collect();
         let reports = reports::gather(&self.this, answering.into_iter(), Some(partitioning.settings.unwrap_or_default())).await;
