@@ -228,19 +228,27 @@ async fn a_token_from_a_lower_level_ends_with_its_secret_also_in_a_restored_clus
     let (token, _) = root.add_user("ann", None).await.unwrap();
     let authority = async || root.users().await.unwrap().users["ann"].keys[0].authority;
     assert_eq!(authority().await, None, "an older program could not read it");
+    let copy = |name: &str| {
+        format!(
+            "KONTIKI_SECRET={} kontiki backup --to {name}.backup; kontiki restore --from {name}.backup --data {name}",
+            old.expose()
+        )
+    };
+    shell(&cluster, &copy("unbound")).await.expect_ok();
 
     cluster.node(1).stop().await;
     cluster.node(1).remove("--level-max");
     cluster.node(1).start();
     until("the token is bound", async || authority().await == token.key().unwrap().authority).await;
-    let backup = format!("KONTIKI_SECRET={} kontiki backup --to backup", old.expose());
-    shell(&cluster, &format!("{backup}; kontiki restore --from backup --data restored")).await.expect_ok();
+    shell(&cluster, &copy("bound")).await.expect_ok();
 
     cluster.node(1).stop().await;
-    let restored = cluster.folder().join("restored");
     cluster.node(1).remove("--members");
-    cluster.node(1).set("--data", &restored.to_string_lossy());
-    for (secret, words) in [(new, "no longer in use"), (old, "ann may not read")] {
+    for (data, secret, words) in
+        [("bound", &new, "no longer in use"), ("bound", &old, "ann may not read"), ("unbound", &old, "ann may not read")]
+    {
+        let data = cluster.folder().join(data);
+        cluster.node(1).set("--data", &data.to_string_lossy());
         cluster.node(1).set_env("KONTIKI_SECRET", secret.expose());
         cluster.node(1).start();
         cluster.all_ready().await;

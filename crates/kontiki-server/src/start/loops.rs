@@ -165,6 +165,7 @@ impl Loops<'_> {
                 listens_for: listens_for(options),
             },
         };
+        let has_port = options.listens() || options.etcd.listen.is_some() || options.http_listen.is_some();
         let configured = || address_discovery::configured_addrs(options);
 
         let fetcher = owners!(this, Fetcher { own, map, network, peers, problems });
@@ -197,7 +198,7 @@ impl Loops<'_> {
             self.spawn("finding moved members", address_discovery::run(fetcher, configured())),
             loops.spawn(
                 "placement",
-                driver::run(this.clone(), local, clients.services.clone(), options.balance, options.dead_after, policy),
+                driver::run(this.clone(), local, clients.services.clone(), options.balance, options.dead_after, has_port, policy),
             ),
         ]
     }

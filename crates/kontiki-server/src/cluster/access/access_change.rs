@@ -13,7 +13,7 @@ use kontiki_storage::system::access::{
     head_is, put_former_pinned_names, put_head, read_former_pinned_names, set_namespace, set_user,
 };
 use kontiki_tls::{authority_id, sha256};
-use kontiki_types::access::{AccessChange, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead, UserKey};
+use kontiki_types::access::{AccessChange, Fingerprint, Grant, Mode, Need, Policy, Rules, RulesHead};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, NamespaceChange, Namespaces};
 use kontiki_types::{
@@ -72,11 +72,10 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
     }
 
     let mut rules = change.apply(policy.rules().clone(), this.wall_ms())?;
-    if let AccessChange::AddUser { user, key: Some(given) } = change
-        && let Some(added) = rules.users.get_mut(user).and_then(|user| user.keys.last_mut())
+    if !this.level.allows(Level::TOKEN_AUTHORITIES)
+        && let Some(user) = change.user().and_then(|name| rules.users.get_mut(name))
     {
-        let authority = given.authority.or_else(|| authority_id(&this.access.own().authority));
-        *added = UserKey { authority: authority.filter(|_| this.level.allows(Level::TOKEN_AUTHORITIES)), ..*given };
+        user.keys.iter_mut().for_each(|key| key.authority = None);
     }
     let ops = change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().collect();
     let mut logins = policy.logins().clone();

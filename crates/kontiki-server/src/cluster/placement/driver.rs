@@ -65,6 +65,8 @@ struct Driver {
     client: Client,
     /// How long a node may be unresponsive before it is considered dead.
     dead_after: Duration,
+    /// Whether the node has a port. Without one, its secret says nothing about tokens: a restore runs under a throwaway secret.
+    has_port: bool,
     /// When each node last responded. For a node that has not responded since this node became leader, the time at which it
     /// became leader.
     heard: BTreeMap<NodeId, Instant>,
@@ -97,6 +99,7 @@ pub(crate) async fn run(
     client: Client,
     moves: bool,
     dead_after: Duration,
+    has_port: bool,
     policy: LeaderPolicy,
 ) {
     this.leaders.policy.lock().clone_from(&policy);
@@ -106,6 +109,7 @@ pub(crate) async fn run(
         own,
         client,
         dead_after,
+        has_port,
         heard: BTreeMap::new(),
         slowness: Slowness::default(),
         classifier: Classifier::default(),
@@ -183,7 +187,9 @@ impl Driver {
         let statuses = of_the_right_nodes(&map, statuses);
         let all_known = record(&self.this.network, &self.this.own, system, &map, &statuses).await;
         access_change::register_keys(&self.this.access, &self.this.level, system, &statuses).await;
-        access_change::bind_tokens(&self.this.access, &self.this.level, system).await;
+        if self.has_port {
+            access_change::bind_tokens(&self.this.access, &self.this.level, system).await;
+        }
         let answering = statuses.iter().filter(|(_, status)| status.is_ok() && map.level >= Level::SPLITS);
         let answering: Vec<_> = answering.map(|(info, _)| info.id).collect();
         let reports = reports::gather(&self.this, answering.into_iter(), Some(partitioning.settings.unwrap_or_default())).await;
