@@ -22,6 +22,7 @@ pub(crate) mod origin;
 pub(crate) mod part;
 pub(crate) mod pinned;
 pub(crate) mod row;
+pub(crate) mod settings;
 pub(crate) mod snapshot;
 pub(crate) mod spool;
 mod tenancy;

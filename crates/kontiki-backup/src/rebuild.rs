@@ -4,7 +4,8 @@
 //! ```text
 //!   a node runs        creates the namespaces, users and partitions
 //!   it is stopped      the rows are written into table files
-//!   it runs again      only for namespaces that are pinned or have lost their names: their rows go through the Raft log
+//!   it runs again      only for namespaces that are pinned or have lost their names: their rows go through the Raft log;
+//!                      and for those with their own number of replicas
 //! ```
 //!
 //! The new node forms a cluster with a new id, so clients and tokens of the old cluster are rejected with an error that
@@ -27,6 +28,7 @@ use kontiki::{
     key,
 };
 use kontiki_types::logins::Logins;
+use kontiki_types::replication::Replication;
 use kontiki_types::{CallError, Read, ReadLevel};
 use tokio::time::{Instant, sleep};
 
@@ -37,6 +39,7 @@ use crate::error::{ErrorExt as _, internal};
 use crate::format::feed::Rows;
 use crate::format::merge::row_of;
 use crate::format::row::Pinned;
+use crate::format::settings::SavedSettings;
 use crate::format::spool::Spool;
 use crate::load::load;
 use crate::load::namespaces::Targets;
@@ -59,8 +62,8 @@ pub struct Plan {
     /// Whether the split keys were inherited from the old cluster, whose splits may have been automatic. If so, they are not
     /// treated as requested by a user, and merging is enabled only if `partitioning` says so.
     pub inherits_cut: bool,
-    /// The number of replicas per partition, once there are enough nodes.
-    pub replicas: u32,
+    /// The number of replicas per partition, once there are enough nodes. Namespaces have their old ids.
+    pub replication: Replication,
     /// The cluster level (feature version) of the new cluster. `None` selects the newest.
     pub level_max: Option<Level>,
     /// Every write in the new cluster gets a version above this one.
@@ -87,7 +90,7 @@ impl Plan {
             partitions: 1,
             boundaries: Vec::new(),
             inherits_cut: false,
-            replicas: 3,
+            replication: SavedSettings::default().replication(),
             level_max: None,
             above,
             rules: Rules::default(),
@@ -130,7 +133,7 @@ impl Plan {
         let (cluster, mut targets) = first.stop_after(first.create_cluster()).await?;
         drop(first);
         let (loaded, rest) = tables::write(place, targets.unpinned_ids(), self.reporter.clone(), read).await?;
-        if self.pinned.is_empty() && rest.is_none() {
+        if self.pinned.is_empty() && rest.is_none() && self.replication.namespaces.is_empty() {
             return Ok((cluster, loaded.rows));
         }
         let second = Rebuild::start(place, self).await?;
@@ -159,7 +162,7 @@ impl<'a> Rebuild<'a> {
             security: SecurityOptions { secret, ..SecurityOptions::default() },
             partitions: plan.partitions,
             boundaries: plan.boundaries.clone(),
-            replicas: plan.replicas,
+            replicas: plan.replication.cluster,
             level_max: plan.level_max.unwrap_or(Level::NEWEST),
             ..NodeOptions::default()
         };
@@ -266,7 +269,23 @@ impl<'a> Rebuild<'a> {
         if !self.plan.pinned.is_empty() {
             self.finish_settings(targets).await?;
         }
+        self.set_namespace_replicas().await?;
         Ok(count)
+    }
+
+    /// Gives namespaces their own replication factors. This comes last, because it makes the node split partitions.
+    async fn set_namespace_replicas(&self) -> Result<(), Error> {
+        let is_possible = self.plan.level_max.is_none_or(|level| level >= Level::MEMBERSHIP);
+        for Namespace { id, name, .. } in self.plan.namespaces.iter().filter(|namespace| namespace.gone_at_ms.is_none()) {
+            match self.plan.replication.namespaces.get(id) {
+                Some(replicas) if is_possible => self.client.set_namespace_replicas(name, Some(*replicas)).await?,
+                Some(replicas) => {
+                    self.plan.reporter.note(format!("{name} had {replicas} replicas, which needs a higher cluster level"))
+                }
+                None => {}
+            }
+        }
+        Ok(())
     }
 
     /// Applies the settings that would hinder writes through the Raft log: quotas, deletions of namespaces, and automatic

@@ -98,6 +98,8 @@ impl Level {
     pub const KEEPING_CHECKS: Self = Self(18);
     /// The operation that gives a key a new TTL without its value.
     pub const TOUCH: Self = Self(18);
+    /// Backups that hold the replication factors and the split limits.
+    pub const SAVED_SETTINGS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 }

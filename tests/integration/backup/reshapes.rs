@@ -165,9 +165,7 @@ async fn incremental_backups_chain_across_splits_and_merges() {
     client.merge_at("g").await.expect("merge");
     client.put("h/third", "third").await.expect("put");
     client.change_partition_settings(SettingsChange::default().split_load(SplitLimit::Off)).await.expect("changed");
-    let said = backup(&[&dirs[2], "--base", &dirs[1]]).await;
-    assert!(said.err.contains("kontiki partition settings --split-size auto --split-load off --merge on"), "{}", said.err);
-    let made = json(said);
+    let made = json(backup(&[&dirs[2], "--base", &dirs[1]]).await);
     assert_eq!((&made["rows"], &made["removed"]), (&json!(1), &json!(1)), "{made}");
 
     let new = New::by(&["restore", "--from", &dirs[1], "--data"]).await;
@@ -180,11 +178,40 @@ async fn incremental_backups_chain_across_splits_and_merges() {
     let chosen = New::by(&["restore", "--from", &dirs[2], "--boundaries", "k", "--data"]).await;
     // `New::by` has requested the split at `zz`.
     let [k, zz] = ["k", "zz"].map(|cut| key::internal(NamespaceId::DEFAULT, cut.as_bytes()));
-    for (folder, expected) in [(&new.folder, (None, vec![zz.clone()])), (&chosen.folder, (Some(true), vec![k, zz]))] {
+    for (folder, expected) in [(&new.folder, (Some(false), vec![zz.clone()])), (&chosen.folder, (Some(true), vec![k, zz]))] {
         let kept =
             Survivor::open(&Env::production(), folder.path()).and_then(|new| new.replay(PartitionId::SYSTEM)?.partitioning());
         let kept = kept.expect("readable");
         assert_eq!((kept.settings.map(|settings| settings.merge), Vec::from_iter(kept.cuts)), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restores_and_recoveries_keep_the_numbers_of_replicas_and_the_split_limits() {
+    let (mut cluster, client) = start(1).await;
+    client.create_namespace("cache", kontiki::namespace::QuotaChange::default()).await.expect("created");
+    client.set_replicas(5).await.expect("set");
+    client.set_namespace_replicas("cache", Some(1)).await.expect("set");
+    client.change_partition_settings(SettingsChange::default().split_load(SplitLimit::Off)).await.expect("changed");
+    let backup = text(&cluster.folder().join("backup"));
+    program::run_at(&cluster.addrs(), &["backup", "--to", &backup]).await.expect_ok();
+    cluster.node(1).stop().await;
+
+    let data = text(cluster.node(1).data());
+    for (command, expected) in [
+        (vec!["restore", "--from", &backup, "--data"], 5),
+        (vec!["restore", "--replicas", "7", "--from", &backup, "--data"], 7),
+        (vec!["recover", "--force", "--from", &data, "--to"], 5),
+    ] {
+        let to = text(&cluster.folder().join(format!("{}-{expected}", command[0])));
+        program::run(command.iter().copied().chain([to.as_str()])).await.expect_ok();
+        let node = kontiki::Node::builder(&to).start().await.expect("it opens");
+        let client = node.client().with_timeout(DEADLINE);
+        let cache = client.namespace("cache").await.expect("it is there").namespace_id();
+        let factors = client.replication().await.expect("read");
+        assert_eq!((factors.cluster, factors.of_namespace(cache)), (expected, 1), "{command:?}");
+        assert_eq!(client.partition_settings().await.expect("read").split_load, SplitLimit::Off, "{command:?}");
+        node.stop().await;
     }
 }
 

@@ -9,13 +9,13 @@ use kontiki_client::{Client, ScanOptions};
 use kontiki_types::access::{Fingerprint, Mode, Users};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{DEFAULT_NAME, Namespace, Quotas, Selection};
-use kontiki_types::partitioning::SplitLimit;
 use kontiki_types::pinned::{Call, Freshness, Query};
 use kontiki_types::{ClusterId, Descriptor, Error, ErrorKind, Level, NamespaceId, NodeId, Version, key};
 
 use crate::error::ErrorExt as _;
 use crate::format::manifest::{Base, Manifest};
 use crate::format::row::Pinned;
+use crate::format::settings::SavedSettings;
 use crate::report::{Reporter, show_bytes};
 
 /// The namespace in which backup schedules hold their elections. Its keys are leased, so they need no backup.
@@ -70,9 +70,7 @@ pub(super) async fn manifest(
     }
 
     let revoked = if only.is_none() { revoked_keys(client, reporter).await? } else { BTreeMap::new() };
-    if only.is_none() {
-        mention_settings(client, reporter).await;
-    }
+    let settings = if only.is_none() { settings_of(client).await? } else { SavedSettings::default() };
 
     let logins =
         if only.is_none() || !pinned.is_empty() { logins_of(client, &mut users, reporter).await? } else { Logins::default() };
@@ -82,7 +80,7 @@ pub(super) async fn manifest(
     let split_keys = starts.filter(|(id, user)| has_default && *id == NamespaceId::DEFAULT && !user.is_empty());
     let manifest = Manifest::new(cluster, version, base, split_keys.map(|(_, user)| Bytes::copy_from_slice(user)).collect());
     let manifest = manifest.of_cluster_called(name).of_namespaces(&namespaces, only.is_some()).with_pinned(&pinned);
-    Ok(manifest.with_users(users).with_revoked(&revoked).with_logins(&logins))
+    Ok(manifest.with_users(users).with_revoked(&revoked).with_logins(&logins).with_settings(settings))
 }
 
 /// Adds the users and the revoked keys to the manifest of a backup of one namespace, if the caller may see them.
@@ -217,24 +215,10 @@ async fn users_of(client: &Client, reporter: &Reporter) -> Result<Option<Users>,
     }
 }
 
-/// Warns about non-default split limits, which a restored cluster would lack. The merge setting alone causes no warning, because
-/// `kontiki partitions` advises the operator on merging in the restored cluster. A failure here does not affect the backup.
-async fn mention_settings(client: &Client, reporter: &Reporter) {
-    if client.map().level >= Level::SPLITS
-        && let Ok(settings) = client.partition_settings().await
-        && [settings.split_size, settings.split_load] != [SplitLimit::Auto; 2]
-    {
-        let limit = |limit: SplitLimit, unit: &str| match limit {
-            SplitLimit::Auto => "auto".to_owned(),
-            SplitLimit::Off => "off".to_owned(),
-            SplitLimit::At(figure) => format!("{figure}{unit}"),
-        };
-        let size = limit(settings.split_size, "");
-        let load = limit(settings.split_load, "ms");
-        let merge = if settings.merge { "on" } else { "off" };
-        reporter.note(format!(
-            "the backup holds no partition settings; after a restore, run: kontiki partition settings --split-size {size} \
-             --split-load {load} --merge {merge}"
-        ));
+/// Returns the replication factors and the split limits, if every node can read them in a backup.
+async fn settings_of(client: &Client) -> Result<SavedSettings, Error> {
+    if client.map().level < Level::SAVED_SETTINGS {
+        return Ok(SavedSettings::default());
     }
+    Ok(SavedSettings::new(&client.replication().await?, client.partition_settings().await?))
 }

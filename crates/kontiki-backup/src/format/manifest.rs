@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::part::{Header, Part};
 use super::row::Pinned;
+use super::settings::SavedSettings;
 use super::tenancy::{SavedLogins, SavedNamespace, SavedRules};
 use super::{MANIFEST, PROGRESS, WRITER};
 use crate::error::{bad_file, internal};
@@ -25,6 +26,8 @@ const DEFAULT_NAME: &str = "kontiki";
 const FORMAT: u32 = 9;
 /// The format of a backup in which the key of a token has an authority.
 const FORMAT_WITH_AUTHORITIES: u32 = 9;
+/// The format of a backup with `settings`.
+const FORMAT_WITH_SETTINGS: u32 = 9;
 /// The format of a backup that holds only the changes of a pinned (etcd-compatible) namespace.
 const FORMAT_WITH_PINNED_CHANGES: u32 = 8;
 /// The format of a backup with etcd's accounts and roles, or with the quota `total_bytes`.
@@ -93,6 +96,9 @@ pub(crate) struct Manifest {
     /// etcd's accounts and roles, if the cluster had any or etcd's authentication was enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     logins: Option<SavedLogins>,
+    /// The replication factors and the split limits.
+    #[serde(default, skip_serializing_if = "SavedSettings::is_default")]
+    pub settings: SavedSettings,
     /// The split keys of the namespace `default`, in hex.
     #[serde(with = "as_hex")]
     pub boundaries: Vec<Bytes>,
@@ -116,6 +122,7 @@ impl Manifest {
             of_one: false,
             rules: None,
             logins: None,
+            settings: SavedSettings::default(),
             boundaries,
             parts: Vec::new(),
         }
@@ -206,6 +213,13 @@ impl Manifest {
             self.logins = Some(logins.into());
         }
         self
+    }
+
+    /// Records the settings, which a restored cluster inherits.
+    #[must_use]
+    pub(crate) fn with_settings(self, settings: SavedSettings) -> Self {
+        let format = if settings.is_default() { self.format } else { self.format.max(FORMAT_WITH_SETTINGS) };
+        Self { format, settings, ..self }
     }
 
     /// Returns etcd's accounts and roles.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use kontiki::offline::Partitioning;
 use kontiki_types::access::Mode;
 use kontiki_types::{ClusterId, Error, Level};
 
@@ -18,8 +19,10 @@ use crate::summary::Summary;
 
 /// A restore into a new data directory, on which a node can then be started. It needs no running cluster and opens no port.
 ///
-/// The new cluster has its own id, so it rejects the clients of the old one. It keeps the old cluster's name, split keys and
-/// users, unless they are overridden. If a restore fails or its future is dropped, no node can start on the directory, and
+/// The new cluster has its own id, so it rejects the clients of the old one. It keeps the old cluster's name, split keys,
+/// split limits, replication factors and users, unless they are overridden.
+///
+/// If a restore fails or its future is dropped, no node can start on the directory, and
 /// repeating the call starts over.
 #[derive(Clone, Debug)]
 #[must_use = "a restore does nothing until it is run"]
@@ -28,7 +31,7 @@ pub struct DirectoryRestore {
     data: PathBuf,
     /// The number of partitions that divide the key space evenly, and the split keys. `None` keeps the old cluster's split keys.
     partitioning: Option<(u32, Vec<Bytes>)>,
-    replicas: u32,
+    replicas: Option<u32>,
     cluster_name: Option<String>,
     level_max: Option<Level>,
     is_closed: bool,
@@ -58,7 +61,7 @@ impl Restore {
             restore: self,
             data,
             partitioning: None,
-            replicas: 3,
+            replicas: None,
             cluster_name: None,
             level_max: None,
             is_closed: false,
@@ -77,9 +80,9 @@ impl DirectoryRestore {
         Self { partitioning: Some((1, keys.into_iter().map(Into::into).collect())), ..self }
     }
 
-    /// Sets the number of replicas per partition, once the cluster has enough nodes. The default is 3.
+    /// Sets the number of replicas per partition, once the cluster has enough nodes. The default is the old cluster's number.
     pub fn replicas(self, replicas: u32) -> Self {
-        Self { replicas, ..self }
+        Self { replicas: Some(replicas), ..self }
     }
 
     /// Gives the new cluster another name.
@@ -136,11 +139,14 @@ impl DirectoryRestore {
         if self.is_closed {
             rules.head.mode = Mode::Closed;
         }
+        let mut replication = manifest.settings.replication();
+        replication.cluster = self.replicas.unwrap_or(replication.cluster);
         Plan {
             partitions,
             inherits_cut: self.partitioning.is_none() && !boundaries.is_empty(),
             boundaries,
-            replicas: self.replicas,
+            replication,
+            partitioning: Partitioning { settings: manifest.settings.split_limits(), ..Partitioning::default() },
             level_max: self.level_max,
             rules,
             logins: manifest.logins(),

@@ -60,8 +60,8 @@ pub struct Restore {
     pub data: PathBuf,
     /// How to partition the new cluster. `None` keeps the partitioning of the old one.
     pub partitioning: Option<InitialPartitioning>,
-    /// The number of replicas per partition.
-    pub replicas: u32,
+    /// The number of replicas per partition. `None` keeps that of the old cluster.
+    pub replicas: Option<u32>,
     /// The new cluster's name. `None` keeps the old name.
     pub cluster_name: Option<String>,
     /// The cluster level (feature version) of the new cluster. `None` selects the newest.
@@ -92,8 +92,8 @@ pub struct Recover {
     pub force: bool,
     /// Whether to proceed even if keys are lost.
     pub accept_loss: bool,
-    /// Replicas of each partition of the new cluster.
-    pub replicas: u32,
+    /// Replicas of each partition of the new cluster. `None` keeps those of the old one.
+    pub replicas: Option<u32>,
     /// The new cluster's name. `None` keeps the old name.
     pub cluster_name: Option<String>,
     /// The cluster level (feature version) of the new cluster. `None` selects the newest.

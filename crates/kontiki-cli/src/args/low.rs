@@ -473,9 +473,9 @@ pub struct RestoreArgs {
     /// Partition boundaries of the new cluster: KEY,KEY,... in the encoding of --encoding
     #[arg(long, value_name = "KEYS")]
     pub boundaries: Vec<String>,
-    /// Replicas per partition of the new cluster, once it has enough nodes
-    #[arg(long, default_value_t = 3, value_parser = amounts::count::<u32>, value_name = "N")]
-    pub replicas: u32,
+    /// Replicas per partition of the new cluster, once it has enough nodes [default: those of the old one]
+    #[arg(long, value_parser = amounts::count::<u32>, value_name = "N")]
+    pub replicas: Option<u32>,
     /// Name of the new cluster [default: that of the old one]
     #[arg(long, value_name = "NAME")]
     pub cluster_name: Option<String>,
@@ -503,9 +503,9 @@ pub struct RecoverArgs {
     /// Recover even if some keys have no replica left, are affected by damage, or have failed a replica check. Without it, the command only lists them
     #[arg(long)]
     pub accept_loss: bool,
-    /// Replicas per partition of the new cluster, once it has enough nodes
-    #[arg(long, default_value_t = 3, value_parser = amounts::count::<u32>, value_name = "N")]
-    pub replicas: u32,
+    /// Replicas per partition of the new cluster, once it has enough nodes [default: those of the old one]
+    #[arg(long, value_parser = amounts::count::<u32>, value_name = "N")]
+    pub replicas: Option<u32>,
     /// Name of the new cluster [default: that of the old one]
     #[arg(long, value_name = "NAME")]
     pub cluster_name: Option<String>,

@@ -81,7 +81,10 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     plan.boundaries = boundaries(&survey.pieces);
     plan.inherits_cut = true;
     plan.partitioning = survey.partitioning.clone();
-    plan.replicas = asked.replicas;
+    if let Some(replication) = &survey.replication {
+        plan.replication = replication.clone();
+    }
+    plan.replication.cluster = asked.replicas.unwrap_or(plan.replication.cluster);
     plan.level_max = asked.level_max;
 
     let start = start_with(&asked.to, plan.rules.head.mode == Mode::Closed);

@@ -40,7 +40,8 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     // The new node keeps its SST files open, so raise the limit on open files.
     super::server::raise_open_files();
     let bar = bar(None);
-    let restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_directory(&asked.data).replicas(asked.replicas);
+    let restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_directory(&asked.data);
+    let restore = asked.replicas.into_iter().fold(restore, DirectoryRestore::replicas);
     let mut restore = match asked.partitioning {
         None => restore,
         Some(InitialPartitioning::Even(count)) => restore.partitions(count),

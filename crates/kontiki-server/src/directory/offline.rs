@@ -20,12 +20,14 @@ use kontiki_storage::engine::{Engine, RocksOptions};
 use kontiki_storage::log::{LogOptions, SalvagedLog};
 use kontiki_storage::machine::{Machine, MachineReader};
 use kontiki_storage::system;
+use kontiki_storage::system::membership::{read_cluster_replicas, read_namespace_replicas};
 pub use kontiki_storage::system::partitioning::Partitioning;
 use kontiki_types::access::{Policy, Rules};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::pinned::{self, Pair, Query};
 use kontiki_types::read::{ReadData, Scan};
+use kontiki_types::replication::Replication;
 use kontiki_types::reshape::Seal;
 pub use kontiki_types::txn::{Decision, TxnId};
 use kontiki_types::{
@@ -209,6 +211,12 @@ impl Replayed {
     /// Returns the split and merge settings and the manual split keys, as stored in this replica of the system partition.
     pub fn partitioning(&self) -> Result<Partitioning, Error> {
         Ok(Partitioning::read(&self.reader)?)
+    }
+
+    /// Returns the replication factors, if this replica of the system partition has them.
+    pub fn replication(&self) -> Result<Option<Replication>, Error> {
+        let Some(cluster) = read_cluster_replicas(&self.reader)? else { return Ok(None) };
+        Ok(Some(Replication::new(cluster, read_namespace_replicas(&self.reader)?)))
     }
 
     /// Returns the map, as stored in this replica of the system partition.

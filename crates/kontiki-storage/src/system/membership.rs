@@ -4,13 +4,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kontiki_types::{Fault, NamespaceId, NodeId, Op, Row, encoding, key};
+use kontiki_types::{ClusterId, Fault, NamespaceId, NodeId, Op, Row, encoding, key};
 
-use super::{decode, numbered, prefixed, rows};
+use super::{cluster_key, decode, numbered, prefixed, rows, value};
 use crate::machine::MachineReader;
 
 const REPLICAS: &[u8] = b"replicas/";
 const READMITTED: &[u8] = b"readmitted/";
+
+/// Reads the cluster's replication factor, which follows its id and name in their record.
+pub fn read_cluster_replicas(reader: &MachineReader) -> Result<Option<u32>, Fault> {
+    Ok(value::<(ClusterId, String, u32)>(reader, cluster_key(), reader.clock())?.map(|(_, _, replicas)| replicas))
+}
 
 /// Reads the replication factors of the namespaces that have their own.
 pub fn read_namespace_replicas(reader: &MachineReader) -> Result<BTreeMap<NamespaceId, u32>, Fault> {

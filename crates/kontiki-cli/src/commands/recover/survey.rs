@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use kontiki::access::{Mode, Policy, Rules};
 use kontiki::offline::{Decision, Partitioning, Replayed, Salvaged, Survivor, TxnId};
 use kontiki::pinned::Revision;
-use kontiki::{ClusterId, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionId, Version, key};
+use kontiki::{ClusterId, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionId, Replication, Version, key};
 use kontiki_backup::shared::SavedRow;
 
 use super::choice::{self, Held, Piece};
@@ -35,6 +35,8 @@ pub struct Survey {
     pub broken: BTreeMap<PartitionId, BTreeMap<NodeId, String>>,
     /// The settings for splits and merges, or the defaults if no replica of the system partition survives.
     pub partitioning: Partitioning,
+    /// The replication factors, if a replica of the system partition survives.
+    pub replication: Option<Replication>,
     /// What damage has cost each damaged directory.
     pub salvaged: BTreeMap<NodeId, Salvaged>,
     /// The nodes that would not serve if they were started on these directories, with the reasons.
@@ -56,6 +58,7 @@ impl Survey {
             pieces: Vec::new(),
             broken: BTreeMap::new(),
             partitioning: Partitioning::default(),
+            replication: None,
             salvaged,
             refusals: BTreeMap::new(),
             survivors,
@@ -158,6 +161,7 @@ impl Survey {
 
         let replayed = self.survivors[&system.node].replay(PartitionId::SYSTEM)?;
         self.partitioning = replayed.partitioning()?;
+        self.replication = replayed.replication()?;
         Ok(replayed.map()?.partitions)
     }
 
