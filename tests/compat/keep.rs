@@ -119,6 +119,9 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     if level >= Level::WRITE_LIMITS {
         left::raised_limits(&client).await;
     }
+    if level >= Level::KEPT_TTLS {
+        left::strict(&client).await;
+    }
 
     let mut left = Left {
         has_logins,

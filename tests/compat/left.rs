@@ -393,6 +393,19 @@ pub(crate) async fn raised_limits(client: &Client) {
     client.write(batch.put("b/raised", "written")).await.expect("written");
 }
 
+/// Touches a key, keeps its TTL, and fails to keep that of an absent key, which a replay must not create. Runs after [`counters`] in
+/// the second half of the test data, and needs cluster level 18.
+pub(crate) async fn strict(client: &Client) {
+    let timed = format!("b/timed/{}", HALVES[1]);
+    client.write(WriteBatch::new().touch(timed.clone(), YEAR).touch("c/absent", YEAR)).await.expect("touched");
+    client.write(WriteBatch::new().put_keeping_ttl(timed, "-2")).await.expect("written");
+
+    let keep = || WriteBatch::new().put_keeping_ttl("c/absent", "never");
+    for batch in [keep(), keep().put("b/absent", "never")] {
+        assert_eq!(client.write(batch).await.expect_err("it has no TTL").kind(), ErrorKind::ConditionFailed);
+    }
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

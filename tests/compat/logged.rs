@@ -8,7 +8,7 @@ use kontiki_server::env::Env;
 use kontiki_server::offline::Survivor;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::progress;
-use kontiki_types::{Bytes, Command, encoding};
+use kontiki_types::{Bytes, Command, Epoch, Op, Write, encoding, key};
 
 use super::left::{self, CUTS, Left};
 use super::sample::{self, Release};
@@ -87,8 +87,15 @@ async fn exceed_limits(client: &Client, level: Level) {
         left::raised_limits(client).await;
     }
 
-    // The releases up to level 17 leave four of these keys.
-    client.write(WriteBatch::new().delete_range("b/many/", "b/many0")).await.expect("written");
+    if level >= Level::WHOLE_BATCHES {
+        let batch = WriteBatch::new().delete_prefix("b/many/").put("b/erased", "never");
+        assert_eq!(client.write(batch).await.expect_err("too many keys").kind(), ErrorKind::Invalid);
+    }
+
+    // A page of a paged delete leaves four of these keys.
+    let [start, end] = ["b/many/", "b/many0"].map(|user| key::internal(client.namespace_id(), user.as_bytes()));
+    let page = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![Op::DeleteRange { start, end }] };
+    client.commit_or_page(page.into(), true).await.expect("written");
 }
 
 /// Uses each feature of the cluster's level. It makes no merge, because a merge flushes.
@@ -104,6 +111,10 @@ async fn fill(client: &Client, addrs: Vec<String>, level: Level) -> Left {
         if level >= Level::COUNTERS {
             counted.push(left::counters(client, half).await);
         }
+    }
+
+    if level >= Level::KEPT_TTLS {
+        left::strict(client).await;
     }
 
     let adopted = if level >= Level::HARDENING { Some(left::adopted(client).await) } else { None };
