@@ -112,7 +112,8 @@ async fn plain_grpc_deletes_part_of_a_range_only_on_request() -> Outcome {
     let folder = tempfile::tempdir()?;
     let (node, mut kv) = start(folder.path(), Level::NEWEST).await?;
     fill(&node.client()).await?;
-    let range = |paged| Op::DeleteRange(v1::DeleteRangeOp { start: "k/".into(), end: "k0".into(), paged });
+    let range = |paged| Op::DeleteRange(v1::DeleteRangeOp { start: "k/".into(), end: "k0".into(), paged, unbounded: false });
+    let endless = Op::DeleteRange(v1::DeleteRangeOp { start: "k/4".into(), ..Default::default() });
     let receipt = || Op::Put(v1::PutOp { key: "l".into(), value: "".into() });
     let write = |ops: Vec<Op>| v1::WriteRequest {
         ops: ops.into_iter().map(|op| v1::Op { op: Some(op) }).collect(),
@@ -123,6 +124,7 @@ async fn plain_grpc_deletes_part_of_a_range_only_on_request() -> Outcome {
         (vec![range(false)], "the limit is 4096"),
         (vec![range(false), receipt()], "the limit is 4096"),
         (vec![range(true), receipt()], "must be alone"),
+        (vec![endless], "the end of the range to delete is empty"),
     ] {
         let status = kv.write(write(ops)).await.expect_err("refused");
         assert!(status.code() == Code::InvalidArgument && status.message().contains(words), "{status}");

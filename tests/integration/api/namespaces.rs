@@ -206,7 +206,7 @@ async fn over_plain_grpc() {
         let told = WatchClient::new(channel).stream(stream::iter([watch]).chain(stream::pending())).await.expect("watched");
         let first = format!("{:?}", told.into_inner().message().await.expect("told"));
         assert!(first.contains("\"named\"") && !first.contains("without the field"), "{first}");
-        let range = v1::DeleteRangeRequest { namespace: "plain".into(), ..Default::default() };
+        let range = v1::DeleteRangeRequest { namespace: "plain".into(), unbounded: true, ..Default::default() };
         assert_eq!(kv.delete_range(range).await.expect("deleted").into_inner().deleted, 1);
 
         for (request, code, words) in [

@@ -171,8 +171,10 @@ async fn a_prefix_is_deleted_and_an_empty_one_is_refused() -> Outcome {
     assert_eq!(kv.delete_prefix(call("user".into(), "team")).await?.into_inner().deleted, 4);
     assert_eq!(present(&team, &keys).await?, [false, false, false, false, true, true]);
 
-    // An empty range still means all keys, as in released versions.
-    assert_eq!(kv.delete_range(v1::DeleteRangeRequest::default()).await?.into_inner().deleted, 2);
+    // A range without bounds means all keys only if the request says so.
+    let status = kv.delete_range(v1::DeleteRangeRequest::default()).await.expect_err("it has no bounds");
+    assert!(status.code() == Code::InvalidArgument && status.message().contains("`unbounded`"), "{status}");
+    assert_eq!(kv.delete_range(v1::DeleteRangeRequest { unbounded: true, ..Default::default() }).await?.into_inner().deleted, 2);
     node.stop().await;
     Ok(())
 }

@@ -204,7 +204,8 @@ class Client:
         split_keys = await scope.fetch_split_keys(scope.deadline())
         for stop in [*(key for key in split_keys if start < key and (not end or key < end)), end]:
             while True:
-                written = await scope.apply(kv_pb2.Op(delete_range=kv_pb2.DeleteRangeOp(start=start, end=stop, paged=True)))
+                page = kv_pb2.DeleteRangeOp(start=start, end=stop, paged=True, unbounded=True)
+                written = await scope.apply(kv_pb2.Op(delete_range=page))
                 result = written.results[0].delete_range
                 deleted, start = deleted + result.deleted, result.resume or stop
                 if not result.resume:

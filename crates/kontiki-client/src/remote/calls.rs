@@ -313,7 +313,7 @@ impl Endpoint for Remote {
     }
 
     fn change_access(&self, change: AccessChange, after: u64, timeout: Duration) -> Answer<u64> {
-        let message = v1::ChangeAccessRequest { change: Some(change.into()), after_version: Some(after) };
+        let message = v1::ChangeAccessRequest { change: Some(change.into()), after_version: Some(after), all_namespaces: true };
         let answer = self.access(message, timeout, true, |mut node, request| async move { node.change(request).await });
         answer.map_ok(|changed| changed.version).boxed()
     }

@@ -93,10 +93,24 @@ impl From<AccessChange> for Change {
     }
 }
 
+/// Refuses a grant whose scope may have been left out by mistake. A caller that sets `after_version` is a client library.
+fn check_scopes(wire: &v1::ChangeAccessRequest) -> Result<(), Reject> {
+    let Some(Change::Grant(given)) = &wire.change else { return Ok(()) };
+    let lacks_scope = |grant: &v1::Grant| {
+        let is_on_keys = matches!(grant.right(), v1::Right::Read | v1::Right::Write | v1::Right::Admin);
+        is_on_keys && grant.prefix.is_none() && grant.namespace_id == 0
+    };
+    if wire.after_version.is_none() && !wire.all_namespaces && given.grants.iter().any(lacks_scope) {
+        return Err(Reject::invalid("a grant has no scope; give it a prefix or a namespace_id, or set all_namespaces"));
+    }
+    Ok(())
+}
+
 impl TryFrom<v1::ChangeAccessRequest> for AccessChange {
     type Error = Reject;
 
     fn try_from(wire: v1::ChangeAccessRequest) -> Result<Self, Reject> {
+        check_scopes(&wire)?;
         Ok(match wire.change.ok_or_else(|| Reject::invalid("the request has no change that this node knows; give one"))? {
             Change::AddUser(wire) => Self::AddUser { user: wire.user, key: wire.key.map(key).transpose()? },
             Change::RemoveUser(user) => Self::RemoveUser { user },

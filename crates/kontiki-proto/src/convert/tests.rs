@@ -272,3 +272,20 @@ fn a_prefix_is_a_range_and_a_page_has_defaults() {
     assert_eq!(scan.range, internal_range(b"a\xff", b"b"));
     assert_eq!((scan.rows_max, scan.bytes_max), (SCAN_ROWS_MAX, 1024 * 1024));
 }
+
+#[test]
+fn a_plain_grant_without_a_scope_needs_a_confirmation() {
+    use v1::change_access_request::{Change, UserAndGrants};
+    let convert = |right: v1::Right, namespace_id, after_version, all_namespaces| {
+        let grants = vec![v1::Grant { right: right.into(), prefix: None, namespace_id }];
+        let change = Some(Change::Grant(UserAndGrants { user: "ann".to_owned(), grants }));
+        kontiki_types::access::AccessChange::try_from(v1::ChangeAccessRequest { change, after_version, all_namespaces })
+    };
+
+    for right in [v1::Right::Read, v1::Right::Write, v1::Right::Admin] {
+        assert!(convert(right, 0, None, false).expect_err("it has no scope").to_string().contains("all_namespaces"));
+        assert!(convert(right, 0, None, true).is_ok() && convert(right, 0, Some(1), false).is_ok());
+        assert!(convert(right, 2, None, false).is_ok());
+    }
+    assert!(convert(v1::Right::Observe, 0, None, false).is_ok());
+}

@@ -50,8 +50,25 @@ pub fn write_of_delete_range(request: v1::DeleteRangeRequest) -> Result<Asked<Wr
             "a request_id without a route: a DeleteRange over several partitions is more than one request",
         ));
     }
+    check_bounds(&request.start, &request.end, request.unbounded || request.route.is_some())?;
     let KeyRange { start, end } = space.range(&request.start, &request.end);
     checked(request.route, request.request_id, vec![], vec![Op::DeleteRange { start, end }])
+}
+
+/// Refuses an empty bound of a range delete, which is indistinguishable from a field that was left out by mistake. A caller with a
+/// route has computed its bounds from the partition map.
+fn check_bounds(start: &[u8], end: &[u8], may_be_empty: bool) -> Result<(), Reject> {
+    if may_be_empty || !(start.is_empty() || end.is_empty()) {
+        return Ok(());
+    }
+    let bound = if start.is_empty() { "start" } else { "end" };
+    Err(Reject::invalid(format!("the {bound} of the range to delete is empty; give a key, or set `unbounded`")))
+}
+
+/// Returns the range deletes in both branches of a request.
+fn range_deletes(request: &v1::WriteRequest) -> impl Iterator<Item = &v1::DeleteRangeOp> {
+    let ops = request.ops.iter().chain(request.else_branch.iter().flat_map(|branch| &branch.ops));
+    ops.filter_map(|op| if let Some(v1::op::Op::DeleteRange(range)) = &op.op { Some(range) } else { None })
 }
 
 /// Returns the start and end of the user keys that a delete by prefix covers. An empty prefix is rejected, because it is
@@ -67,8 +84,7 @@ pub fn bounds_of_prefix(prefix: Bytes) -> Result<(Bytes, Bytes), Reject> {
 
 /// Returns whether a `Write` request asks for one page of a range delete. It must then contain nothing else.
 pub fn is_paged(request: &v1::WriteRequest) -> Result<bool, Reject> {
-    let mut ops = request.ops.iter().chain(request.else_branch.iter().flat_map(|branch| &branch.ops));
-    let is_paged = ops.any(|op| matches!(&op.op, Some(v1::op::Op::DeleteRange(range)) if range.paged));
+    let is_paged = range_deletes(request).any(|range| range.paged);
     if is_paged && (request.ops.len() != 1 || !request.conditions.is_empty() || request.else_branch.is_some()) {
         return Err(Reject::invalid("a paged delete_range must be alone in its write; send the rest after its last page"));
     }
@@ -77,6 +93,10 @@ pub fn is_paged(request: &v1::WriteRequest) -> Result<bool, Reject> {
 
 /// Converts a `Write` request into a transaction.
 pub fn txn_of(mut request: v1::WriteRequest) -> Result<Asked<Txn>, Reject> {
+    if request.route.is_none() {
+        range_deletes(&request).try_for_each(|range| check_bounds(&range.start, &range.end, range.unbounded))?;
+    }
+
     let space = Space::named(request.namespace_id);
     let after = Version(request.after_version);
     let otherwise = request.else_branch.take().map(|branch| ops(space, branch.ops)).transpose()?;
@@ -213,7 +233,8 @@ fn op_to(space: Space, op: &Op<Bytes>) -> Result<v1::Op, Reject> {
         Op::Delete { key } => Change::Delete(v1::DeleteOp { key: space.user_key(key)? }),
         Op::DeleteRange { start, end } => {
             let (start, end) = space.user_range(&KeyRange::new(start.clone(), end.clone()))?;
-            Change::DeleteRange(v1::DeleteRangeOp { start, end, paged: false })
+            let unbounded = start.is_empty() || end.is_empty();
+            Change::DeleteRange(v1::DeleteRangeOp { start, end, unbounded, paged: false })
         }
         Op::PutFor { key, value, life } => {
             Change::PutFor(v1::PutForOp { key: space.user_key(key)?, value: value.clone(), life: Some(life_to(space, life)?) })

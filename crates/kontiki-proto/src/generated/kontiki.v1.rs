@@ -266,15 +266,18 @@ pub struct DeleteResponse {
     #[prost(bool, tag = "3")]
     pub existed: bool,
 }
-/// Deletes the keys in `[start, end)`. WARNING: if both are empty, it deletes ALL keys in the namespace.
+/// Deletes the keys in `[start, end)`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeRequest {
-    /// The start of the range, inclusive. If empty, the range has no lower bound.
+    /// The start of the range, inclusive.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The end of the range, exclusive. If empty, ALL keys from `start` onwards are deleted, not only `start` as in etcd.
+    /// The end of the range, exclusive.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
+    /// Makes an empty `start` or `end` mean no bound. Otherwise it is rejected, unless the request has a `route`.
+    #[prost(bool, tag = "4")]
+    pub unbounded: bool,
     /// An id that makes the write safe to retry. Allowed only with `route`.
     #[prost(message, optional, tag = "14")]
     pub request_id: ::core::option::Option<RequestId>,
@@ -821,16 +824,17 @@ pub struct DeleteOp {
     pub key: ::prost::bytes::Bytes,
 }
 /// Deletes the keys in `[start, end)`. If a partition has more than 4096 of them, the whole write fails with TOO_LARGE.
-///
-/// WARNING: if both fields are empty, the range covers ALL keys in the namespace. Use `DeletePrefixOp` to delete a prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeOp {
-    /// The start of the range, inclusive. If empty, the range has no lower bound.
+    /// The start of the range, inclusive.
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
-    /// The end of the range, exclusive. If empty, ALL keys from `start` onwards are deleted, not only `start` as in etcd.
+    /// The end of the range, exclusive.
     #[prost(bytes = "bytes", tag = "2")]
     pub end: ::prost::bytes::Bytes,
+    /// Makes an empty `start` or `end` mean no bound. Otherwise it is rejected, unless the request has a `route`.
+    #[prost(bool, tag = "4")]
+    pub unbounded: bool,
     /// If set, the operation stops after 4096 keys in each partition instead of failing, and returns `DeleteRangeResult.resume`.
     /// It must be the write's only operation, without conditions or an else branch. With a `route`, such a write is always paged.
     #[prost(bool, tag = "3")]
@@ -1285,9 +1289,6 @@ pub mod kv_client {
         }
         /// Deletes all keys in a range. The call is NOT atomic if the range has more than 4096 keys or spans partitions. The keys are
         /// then deleted in key order, one atomic page at a time. After an error, repeat the call to delete the rest.
-        ///
-        /// WARNING: an empty request deletes ALL keys in the namespace. The request has no `prefix` field, and some libraries, such as
-        /// Node's proto-loader, silently drop unknown fields. Use `DeletePrefix` to delete a prefix.
         pub async fn delete_range(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteRangeRequest>,
@@ -1599,9 +1600,6 @@ pub mod kv_server {
         ) -> std::result::Result<tonic::Response<super::DeleteResponse>, tonic::Status>;
         /// Deletes all keys in a range. The call is NOT atomic if the range has more than 4096 keys or spans partitions. The keys are
         /// then deleted in key order, one atomic page at a time. After an error, repeat the call to delete the rest.
-        ///
-        /// WARNING: an empty request deletes ALL keys in the namespace. The request has no `prefix` field, and some libraries, such as
-        /// Node's proto-loader, silently drop unknown fields. Use `DeletePrefix` to delete a prefix.
         async fn delete_range(
             &self,
             request: tonic::Request<super::DeleteRangeRequest>,
@@ -2485,8 +2483,7 @@ pub mod kv_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// A right and its scope. WARNING: without `prefix` and `namespace_id`, it applies to the WHOLE store. Unlike the requests of
-/// `Kv`, a grant has no `namespace` field, and some libraries silently drop unknown fields.
+/// A right and its scope.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Grant {
     /// The right.
@@ -2563,6 +2560,10 @@ pub struct ChangeAccessRequest {
     /// set, the node does not forward the request, and does not apply it again if an identical change was made after that version.
     #[prost(uint64, optional, tag = "7")]
     pub after_version: ::core::option::Option<u64>,
+    /// Confirms that a grant of `read`, `write` or `admin` without `prefix` and `namespace_id` is meant for the whole store.
+    /// Otherwise such a grant is rejected, unless `after_version` is set.
+    #[prost(bool, tag = "8")]
+    pub all_namespaces: bool,
     /// What changes.
     #[prost(oneof = "change_access_request::Change", tags = "1, 2, 3, 4, 5, 6")]
     pub change: ::core::option::Option<change_access_request::Change>,

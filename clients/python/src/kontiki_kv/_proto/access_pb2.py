@@ -24,17 +24,17 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x17kontiki/v1/access.proto\x12\nkontiki.v1\"_\n\x05Grant\x12 \n\x05right\x18\x01 \x01(\x0e\x32\x11.kontiki.v1.Right\x12\x13\n\x06prefix\x18\x02 \x01(\x0cH\x00\x88\x01\x01\x12\x14\n\x0cnamespace_id\x18\x03 \x01(\rB\t\n\x07_prefix\"l\n\x07UserKey\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\x0c\x12\x17\n\nexpires_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\tauthority\x18\x03 \x01(\x06H\x01\x88\x01\x01\x42\r\n\x0b_expires_msB\x0c\n\n_authority\"Z\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12!\n\x04keys\x18\x02 \x03(\x0b\x32\x13.kontiki.v1.UserKey\x12!\n\x06grants\x18\x03 \x03(\x0b\x32\x11.kontiki.v1.Grant\"9\n\x0cUsersRequest\x12\x15\n\rwithout_users\x18\x01 \x01(\x08\x12\x12\n\nlocal_only\x18\x02 \x01(\x08\"\x8a\x01\n\rUsersResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.kontiki.v1.AccessMode\x12\x1f\n\x05users\x18\x03 \x03(\x0b\x32\x10.kontiki.v1.User\x12\x11\n\tauthority\x18\x04 \x01(\x0c\x12\x0e\n\x06now_ms\x18\x05 \x01(\x04\"\xe4\x04\n\x13\x43hangeAccessRequest\x12>\n\x08\x61\x64\x64_user\x18\x01 \x01(\x0b\x32*.kontiki.v1.ChangeAccessRequest.UserAndKeyH\x00\x12\x15\n\x0bremove_user\x18\x02 \x01(\tH\x00\x12@\n\nremove_key\x18\x03 \x01(\x0b\x32*.kontiki.v1.ChangeAccessRequest.UserAndKeyH\x00\x12>\n\x05grant\x18\x04 \x01(\x0b\x32-.kontiki.v1.ChangeAccessRequest.UserAndGrantsH\x00\x12?\n\x06revoke\x18\x05 \x01(\x0b\x32-.kontiki.v1.ChangeAccessRequest.UserAndGrantsH\x00\x12;\n\x08set_mode\x18\x06 \x01(\x0b\x32\'.kontiki.v1.ChangeAccessRequest.SetModeH\x00\x12\x1a\n\rafter_version\x18\x07 \x01(\x04H\x01\x88\x01\x01\x1a<\n\nUserAndKey\x12\x0c\n\x04user\x18\x01 \x01(\t\x12 \n\x03key\x18\x02 \x01(\x0b\x32\x13.kontiki.v1.UserKey\x1a@\n\rUserAndGrants\x12\x0c\n\x04user\x18\x01 \x01(\t\x12!\n\x06grants\x18\x02 \x03(\x0b\x32\x11.kontiki.v1.Grant\x1a>\n\x07SetMode\x12$\n\x04mode\x18\x01 \x01(\x0e\x32\x16.kontiki.v1.AccessMode\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\x42\x08\n\x06\x63hangeB\x10\n\x0e_after_version\"E\n\x14\x43hangeAccessResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x1c\n\x14unconfirmed_node_ids\x18\x02 \x03(\x04\"$\n\x11\x41waitRulesRequest\x12\x0f\n\x07version\x18\x01 \x01(\x04\"\x14\n\x12\x41waitRulesResponse\"X\n\x11\x43heckWriteRequest\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x12\x11\n\tnamespace\x18\x0c \x01(\t\x12\x14\n\x0cnamespace_id\x18\r \x01(\r\"\x14\n\x12\x43heckWriteResponse\"\x11\n\x0fRefusalsRequest\"\xaf\x02\n\x10RefusalsResponse\x12\x30\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32!.kontiki.v1.RefusalsResponse.Call\x12\x35\n\x07keyless\x18\x02 \x03(\x0b\x32$.kontiki.v1.RefusalsResponse.Keyless\x1as\n\x04\x43\x61ll\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0e\n\x06method\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x63ount\x18\x05 \x01(\x04\x12\x0f\n\x07last_ms\x18\x06 \x01(\x04\x12\x0f\n\x07message\x18\x07 \x01(\t\x1a=\n\x07Keyless\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x13\n\x0b\x63onnections\x18\x02 \x01(\x04\x12\x0f\n\x07last_ms\x18\x03 \x01(\x04\"(\n\x12RevokedKeysRequest\x12\x12\n\nlocal_only\x18\x01 \x01(\x08\"u\n\x13RevokedKeysResponse\x12\x31\n\x04keys\x18\x01 \x03(\x0b\x32#.kontiki.v1.RevokedKeysResponse.Key\x1a+\n\x03Key\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\"\x0f\n\rLoginsRequest\" \n\x0eLoginsResponse\x12\x0e\n\x06logins\x18\x01 \x01(\x0c\"<\n\x13\x43hangeLoginsRequest\x12\x0e\n\x06\x63hange\x18\x01 \x01(\x0c\x12\x15\n\rafter_version\x18\x02 \x01(\x04\"A\n\x0c\x41uditRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0e\n\x06\x66ollow\x18\x02 \x01(\x08\x12\x12\n\nlocal_only\x18\x03 \x01(\x08\"L\n\rAuditResponse\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x04\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06\x63hange\x18\x04 \x01(\t\"\x89\x02\n\x0c\x41\x63\x63\x65ssStatus\x12\x0f\n\x07has_tls\x18\x01 \x01(\x08\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.kontiki.v1.AccessMode\x12\x15\n\rrules_version\x18\x03 \x01(\x04\x12\x19\n\x0crules_age_ms\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12#\n\x16\x63\x65rtificate_expires_ms\x18\x05 \x01(\x04H\x01\x88\x01\x01\x12\x17\n\x0f\x63\x65rtificate_key\x18\x06 \x01(\x0c\x12\x17\n\ndistrusted\x18\x07 \x01(\tH\x02\x88\x01\x01\x42\x0f\n\r_rules_age_msB\x19\n\x17_certificate_expires_msB\r\n\x0b_distrusted*s\n\nAccessMode\x12\x1b\n\x17\x41\x43\x43\x45SS_MODE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41\x43\x43\x45SS_MODE_OPEN\x10\x01\x12\x1a\n\x16\x41\x43\x43\x45SS_MODE_REHEARSING\x10\x02\x12\x16\n\x12\x41\x43\x43\x45SS_MODE_CLOSED\x10\x03*c\n\x05Right\x12\x15\n\x11RIGHT_UNSPECIFIED\x10\x00\x12\x0e\n\nRIGHT_READ\x10\x01\x12\x0f\n\x0bRIGHT_WRITE\x10\x02\x12\x0f\n\x0bRIGHT_ADMIN\x10\x03\x12\x11\n\rRIGHT_OBSERVE\x10\x04\x32\x98\x05\n\x06\x41\x63\x63\x65ss\x12<\n\x05Users\x12\x18.kontiki.v1.UsersRequest\x1a\x19.kontiki.v1.UsersResponse\x12K\n\x06\x43hange\x12\x1f.kontiki.v1.ChangeAccessRequest\x1a .kontiki.v1.ChangeAccessResponse\x12K\n\nAwaitRules\x12\x1d.kontiki.v1.AwaitRulesRequest\x1a\x1e.kontiki.v1.AwaitRulesResponse\x12K\n\nCheckWrite\x12\x1d.kontiki.v1.CheckWriteRequest\x1a\x1e.kontiki.v1.CheckWriteResponse\x12\x45\n\x08Refusals\x12\x1b.kontiki.v1.RefusalsRequest\x1a\x1c.kontiki.v1.RefusalsResponse\x12N\n\x0bRevokedKeys\x12\x1e.kontiki.v1.RevokedKeysRequest\x1a\x1f.kontiki.v1.RevokedKeysResponse\x12>\n\x05\x41udit\x12\x18.kontiki.v1.AuditRequest\x1a\x19.kontiki.v1.AuditResponse0\x01\x12?\n\x06Logins\x12\x19.kontiki.v1.LoginsRequest\x1a\x1a.kontiki.v1.LoginsResponse\x12Q\n\x0c\x43hangeLogins\x12\x1f.kontiki.v1.ChangeLoginsRequest\x1a .kontiki.v1.ChangeAccessResponseb\x06proto3')
+DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x17kontiki/v1/access.proto\x12\nkontiki.v1\"_\n\x05Grant\x12 \n\x05right\x18\x01 \x01(\x0e\x32\x11.kontiki.v1.Right\x12\x13\n\x06prefix\x18\x02 \x01(\x0cH\x00\x88\x01\x01\x12\x14\n\x0cnamespace_id\x18\x03 \x01(\rB\t\n\x07_prefix\"l\n\x07UserKey\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\x0c\x12\x17\n\nexpires_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\tauthority\x18\x03 \x01(\x06H\x01\x88\x01\x01\x42\r\n\x0b_expires_msB\x0c\n\n_authority\"Z\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12!\n\x04keys\x18\x02 \x03(\x0b\x32\x13.kontiki.v1.UserKey\x12!\n\x06grants\x18\x03 \x03(\x0b\x32\x11.kontiki.v1.Grant\"9\n\x0cUsersRequest\x12\x15\n\rwithout_users\x18\x01 \x01(\x08\x12\x12\n\nlocal_only\x18\x02 \x01(\x08\"\x8a\x01\n\rUsersResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.kontiki.v1.AccessMode\x12\x1f\n\x05users\x18\x03 \x03(\x0b\x32\x10.kontiki.v1.User\x12\x11\n\tauthority\x18\x04 \x01(\x0c\x12\x0e\n\x06now_ms\x18\x05 \x01(\x04\"\xfc\x04\n\x13\x43hangeAccessRequest\x12>\n\x08\x61\x64\x64_user\x18\x01 \x01(\x0b\x32*.kontiki.v1.ChangeAccessRequest.UserAndKeyH\x00\x12\x15\n\x0bremove_user\x18\x02 \x01(\tH\x00\x12@\n\nremove_key\x18\x03 \x01(\x0b\x32*.kontiki.v1.ChangeAccessRequest.UserAndKeyH\x00\x12>\n\x05grant\x18\x04 \x01(\x0b\x32-.kontiki.v1.ChangeAccessRequest.UserAndGrantsH\x00\x12?\n\x06revoke\x18\x05 \x01(\x0b\x32-.kontiki.v1.ChangeAccessRequest.UserAndGrantsH\x00\x12;\n\x08set_mode\x18\x06 \x01(\x0b\x32\'.kontiki.v1.ChangeAccessRequest.SetModeH\x00\x12\x1a\n\rafter_version\x18\x07 \x01(\x04H\x01\x88\x01\x01\x12\x16\n\x0e\x61ll_namespaces\x18\x08 \x01(\x08\x1a<\n\nUserAndKey\x12\x0c\n\x04user\x18\x01 \x01(\t\x12 \n\x03key\x18\x02 \x01(\x0b\x32\x13.kontiki.v1.UserKey\x1a@\n\rUserAndGrants\x12\x0c\n\x04user\x18\x01 \x01(\t\x12!\n\x06grants\x18\x02 \x03(\x0b\x32\x11.kontiki.v1.Grant\x1a>\n\x07SetMode\x12$\n\x04mode\x18\x01 \x01(\x0e\x32\x16.kontiki.v1.AccessMode\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\x42\x08\n\x06\x63hangeB\x10\n\x0e_after_version\"E\n\x14\x43hangeAccessResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x1c\n\x14unconfirmed_node_ids\x18\x02 \x03(\x04\"$\n\x11\x41waitRulesRequest\x12\x0f\n\x07version\x18\x01 \x01(\x04\"\x14\n\x12\x41waitRulesResponse\"X\n\x11\x43heckWriteRequest\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\x12\x11\n\tnamespace\x18\x0c \x01(\t\x12\x14\n\x0cnamespace_id\x18\r \x01(\r\"\x14\n\x12\x43heckWriteResponse\"\x11\n\x0fRefusalsRequest\"\xaf\x02\n\x10RefusalsResponse\x12\x30\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32!.kontiki.v1.RefusalsResponse.Call\x12\x35\n\x07keyless\x18\x02 \x03(\x0b\x32$.kontiki.v1.RefusalsResponse.Keyless\x1as\n\x04\x43\x61ll\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0e\n\x06method\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x63ount\x18\x05 \x01(\x04\x12\x0f\n\x07last_ms\x18\x06 \x01(\x04\x12\x0f\n\x07message\x18\x07 \x01(\t\x1a=\n\x07Keyless\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x13\n\x0b\x63onnections\x18\x02 \x01(\x04\x12\x0f\n\x07last_ms\x18\x03 \x01(\x04\"(\n\x12RevokedKeysRequest\x12\x12\n\nlocal_only\x18\x01 \x01(\x08\"u\n\x13RevokedKeysResponse\x12\x31\n\x04keys\x18\x01 \x03(\x0b\x32#.kontiki.v1.RevokedKeysResponse.Key\x1a+\n\x03Key\x12\x13\n\x0b\x66ingerprint\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\"\x0f\n\rLoginsRequest\" \n\x0eLoginsResponse\x12\x0e\n\x06logins\x18\x01 \x01(\x0c\"<\n\x13\x43hangeLoginsRequest\x12\x0e\n\x06\x63hange\x18\x01 \x01(\x0c\x12\x15\n\rafter_version\x18\x02 \x01(\x04\"A\n\x0c\x41uditRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0e\n\x06\x66ollow\x18\x02 \x01(\x08\x12\x12\n\nlocal_only\x18\x03 \x01(\x08\"L\n\rAuditResponse\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x04\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06\x63hange\x18\x04 \x01(\t\"\x89\x02\n\x0c\x41\x63\x63\x65ssStatus\x12\x0f\n\x07has_tls\x18\x01 \x01(\x08\x12$\n\x04mode\x18\x02 \x01(\x0e\x32\x16.kontiki.v1.AccessMode\x12\x15\n\rrules_version\x18\x03 \x01(\x04\x12\x19\n\x0crules_age_ms\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12#\n\x16\x63\x65rtificate_expires_ms\x18\x05 \x01(\x04H\x01\x88\x01\x01\x12\x17\n\x0f\x63\x65rtificate_key\x18\x06 \x01(\x0c\x12\x17\n\ndistrusted\x18\x07 \x01(\tH\x02\x88\x01\x01\x42\x0f\n\r_rules_age_msB\x19\n\x17_certificate_expires_msB\r\n\x0b_distrusted*s\n\nAccessMode\x12\x1b\n\x17\x41\x43\x43\x45SS_MODE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41\x43\x43\x45SS_MODE_OPEN\x10\x01\x12\x1a\n\x16\x41\x43\x43\x45SS_MODE_REHEARSING\x10\x02\x12\x16\n\x12\x41\x43\x43\x45SS_MODE_CLOSED\x10\x03*c\n\x05Right\x12\x15\n\x11RIGHT_UNSPECIFIED\x10\x00\x12\x0e\n\nRIGHT_READ\x10\x01\x12\x0f\n\x0bRIGHT_WRITE\x10\x02\x12\x0f\n\x0bRIGHT_ADMIN\x10\x03\x12\x11\n\rRIGHT_OBSERVE\x10\x04\x32\x98\x05\n\x06\x41\x63\x63\x65ss\x12<\n\x05Users\x12\x18.kontiki.v1.UsersRequest\x1a\x19.kontiki.v1.UsersResponse\x12K\n\x06\x43hange\x12\x1f.kontiki.v1.ChangeAccessRequest\x1a .kontiki.v1.ChangeAccessResponse\x12K\n\nAwaitRules\x12\x1d.kontiki.v1.AwaitRulesRequest\x1a\x1e.kontiki.v1.AwaitRulesResponse\x12K\n\nCheckWrite\x12\x1d.kontiki.v1.CheckWriteRequest\x1a\x1e.kontiki.v1.CheckWriteResponse\x12\x45\n\x08Refusals\x12\x1b.kontiki.v1.RefusalsRequest\x1a\x1c.kontiki.v1.RefusalsResponse\x12N\n\x0bRevokedKeys\x12\x1e.kontiki.v1.RevokedKeysRequest\x1a\x1f.kontiki.v1.RevokedKeysResponse\x12>\n\x05\x41udit\x12\x18.kontiki.v1.AuditRequest\x1a\x19.kontiki.v1.AuditResponse0\x01\x12?\n\x06Logins\x12\x19.kontiki.v1.LoginsRequest\x1a\x1a.kontiki.v1.LoginsResponse\x12Q\n\x0c\x43hangeLogins\x12\x1f.kontiki.v1.ChangeLoginsRequest\x1a .kontiki.v1.ChangeAccessResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kontiki_kv._proto.access_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ACCESSMODE']._serialized_start=2408
-  _globals['_ACCESSMODE']._serialized_end=2523
-  _globals['_RIGHT']._serialized_start=2525
-  _globals['_RIGHT']._serialized_end=2624
+  _globals['_ACCESSMODE']._serialized_start=2432
+  _globals['_ACCESSMODE']._serialized_end=2547
+  _globals['_RIGHT']._serialized_start=2549
+  _globals['_RIGHT']._serialized_end=2648
   _globals['_GRANT']._serialized_start=39
   _globals['_GRANT']._serialized_end=134
   _globals['_USERKEY']._serialized_start=136
@@ -46,49 +46,49 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USERSRESPONSE']._serialized_start=398
   _globals['_USERSRESPONSE']._serialized_end=536
   _globals['_CHANGEACCESSREQUEST']._serialized_start=539
-  _globals['_CHANGEACCESSREQUEST']._serialized_end=1151
-  _globals['_CHANGEACCESSREQUEST_USERANDKEY']._serialized_start=933
-  _globals['_CHANGEACCESSREQUEST_USERANDKEY']._serialized_end=993
-  _globals['_CHANGEACCESSREQUEST_USERANDGRANTS']._serialized_start=995
-  _globals['_CHANGEACCESSREQUEST_USERANDGRANTS']._serialized_end=1059
-  _globals['_CHANGEACCESSREQUEST_SETMODE']._serialized_start=1061
-  _globals['_CHANGEACCESSREQUEST_SETMODE']._serialized_end=1123
-  _globals['_CHANGEACCESSRESPONSE']._serialized_start=1153
-  _globals['_CHANGEACCESSRESPONSE']._serialized_end=1222
-  _globals['_AWAITRULESREQUEST']._serialized_start=1224
-  _globals['_AWAITRULESREQUEST']._serialized_end=1260
-  _globals['_AWAITRULESRESPONSE']._serialized_start=1262
-  _globals['_AWAITRULESRESPONSE']._serialized_end=1282
-  _globals['_CHECKWRITEREQUEST']._serialized_start=1284
-  _globals['_CHECKWRITEREQUEST']._serialized_end=1372
-  _globals['_CHECKWRITERESPONSE']._serialized_start=1374
-  _globals['_CHECKWRITERESPONSE']._serialized_end=1394
-  _globals['_REFUSALSREQUEST']._serialized_start=1396
-  _globals['_REFUSALSREQUEST']._serialized_end=1413
-  _globals['_REFUSALSRESPONSE']._serialized_start=1416
-  _globals['_REFUSALSRESPONSE']._serialized_end=1719
-  _globals['_REFUSALSRESPONSE_CALL']._serialized_start=1541
-  _globals['_REFUSALSRESPONSE_CALL']._serialized_end=1656
-  _globals['_REFUSALSRESPONSE_KEYLESS']._serialized_start=1658
-  _globals['_REFUSALSRESPONSE_KEYLESS']._serialized_end=1719
-  _globals['_REVOKEDKEYSREQUEST']._serialized_start=1721
-  _globals['_REVOKEDKEYSREQUEST']._serialized_end=1761
-  _globals['_REVOKEDKEYSRESPONSE']._serialized_start=1763
-  _globals['_REVOKEDKEYSRESPONSE']._serialized_end=1880
-  _globals['_REVOKEDKEYSRESPONSE_KEY']._serialized_start=1837
-  _globals['_REVOKEDKEYSRESPONSE_KEY']._serialized_end=1880
-  _globals['_LOGINSREQUEST']._serialized_start=1882
-  _globals['_LOGINSREQUEST']._serialized_end=1897
-  _globals['_LOGINSRESPONSE']._serialized_start=1899
-  _globals['_LOGINSRESPONSE']._serialized_end=1931
-  _globals['_CHANGELOGINSREQUEST']._serialized_start=1933
-  _globals['_CHANGELOGINSREQUEST']._serialized_end=1993
-  _globals['_AUDITREQUEST']._serialized_start=1995
-  _globals['_AUDITREQUEST']._serialized_end=2060
-  _globals['_AUDITRESPONSE']._serialized_start=2062
-  _globals['_AUDITRESPONSE']._serialized_end=2138
-  _globals['_ACCESSSTATUS']._serialized_start=2141
-  _globals['_ACCESSSTATUS']._serialized_end=2406
-  _globals['_ACCESS']._serialized_start=2627
-  _globals['_ACCESS']._serialized_end=3291
+  _globals['_CHANGEACCESSREQUEST']._serialized_end=1175
+  _globals['_CHANGEACCESSREQUEST_USERANDKEY']._serialized_start=957
+  _globals['_CHANGEACCESSREQUEST_USERANDKEY']._serialized_end=1017
+  _globals['_CHANGEACCESSREQUEST_USERANDGRANTS']._serialized_start=1019
+  _globals['_CHANGEACCESSREQUEST_USERANDGRANTS']._serialized_end=1083
+  _globals['_CHANGEACCESSREQUEST_SETMODE']._serialized_start=1085
+  _globals['_CHANGEACCESSREQUEST_SETMODE']._serialized_end=1147
+  _globals['_CHANGEACCESSRESPONSE']._serialized_start=1177
+  _globals['_CHANGEACCESSRESPONSE']._serialized_end=1246
+  _globals['_AWAITRULESREQUEST']._serialized_start=1248
+  _globals['_AWAITRULESREQUEST']._serialized_end=1284
+  _globals['_AWAITRULESRESPONSE']._serialized_start=1286
+  _globals['_AWAITRULESRESPONSE']._serialized_end=1306
+  _globals['_CHECKWRITEREQUEST']._serialized_start=1308
+  _globals['_CHECKWRITEREQUEST']._serialized_end=1396
+  _globals['_CHECKWRITERESPONSE']._serialized_start=1398
+  _globals['_CHECKWRITERESPONSE']._serialized_end=1418
+  _globals['_REFUSALSREQUEST']._serialized_start=1420
+  _globals['_REFUSALSREQUEST']._serialized_end=1437
+  _globals['_REFUSALSRESPONSE']._serialized_start=1440
+  _globals['_REFUSALSRESPONSE']._serialized_end=1743
+  _globals['_REFUSALSRESPONSE_CALL']._serialized_start=1565
+  _globals['_REFUSALSRESPONSE_CALL']._serialized_end=1680
+  _globals['_REFUSALSRESPONSE_KEYLESS']._serialized_start=1682
+  _globals['_REFUSALSRESPONSE_KEYLESS']._serialized_end=1743
+  _globals['_REVOKEDKEYSREQUEST']._serialized_start=1745
+  _globals['_REVOKEDKEYSREQUEST']._serialized_end=1785
+  _globals['_REVOKEDKEYSRESPONSE']._serialized_start=1787
+  _globals['_REVOKEDKEYSRESPONSE']._serialized_end=1904
+  _globals['_REVOKEDKEYSRESPONSE_KEY']._serialized_start=1861
+  _globals['_REVOKEDKEYSRESPONSE_KEY']._serialized_end=1904
+  _globals['_LOGINSREQUEST']._serialized_start=1906
+  _globals['_LOGINSREQUEST']._serialized_end=1921
+  _globals['_LOGINSRESPONSE']._serialized_start=1923
+  _globals['_LOGINSRESPONSE']._serialized_end=1955
+  _globals['_CHANGELOGINSREQUEST']._serialized_start=1957
+  _globals['_CHANGELOGINSREQUEST']._serialized_end=2017
+  _globals['_AUDITREQUEST']._serialized_start=2019
+  _globals['_AUDITREQUEST']._serialized_end=2084
+  _globals['_AUDITRESPONSE']._serialized_start=2086
+  _globals['_AUDITRESPONSE']._serialized_end=2162
+  _globals['_ACCESSSTATUS']._serialized_start=2165
+  _globals['_ACCESSSTATUS']._serialized_end=2430
+  _globals['_ACCESS']._serialized_start=2651
+  _globals['_ACCESS']._serialized_end=3315
 # @@protoc_insertion_point(module_scope)

@@ -83,7 +83,7 @@ class UsersResponse(_message.Message):
     def __init__(self, version: _Optional[int] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., users: _Optional[_Iterable[_Union[User, _Mapping]]] = ..., authority: _Optional[bytes] = ..., now_ms: _Optional[int] = ...) -> None: ...
 
 class ChangeAccessRequest(_message.Message):
-    __slots__ = ("add_user", "remove_user", "remove_key", "grant", "revoke", "set_mode", "after_version")
+    __slots__ = ("add_user", "remove_user", "remove_key", "grant", "revoke", "set_mode", "after_version", "all_namespaces")
     class UserAndKey(_message.Message):
         __slots__ = ("user", "key")
         USER_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +112,7 @@ class ChangeAccessRequest(_message.Message):
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     SET_MODE_FIELD_NUMBER: _ClassVar[int]
     AFTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    ALL_NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     add_user: ChangeAccessRequest.UserAndKey
     remove_user: str
     remove_key: ChangeAccessRequest.UserAndKey
@@ -119,7 +120,8 @@ class ChangeAccessRequest(_message.Message):
     revoke: ChangeAccessRequest.UserAndGrants
     set_mode: ChangeAccessRequest.SetMode
     after_version: int
-    def __init__(self, add_user: _Optional[_Union[ChangeAccessRequest.UserAndKey, _Mapping]] = ..., remove_user: _Optional[str] = ..., remove_key: _Optional[_Union[ChangeAccessRequest.UserAndKey, _Mapping]] = ..., grant: _Optional[_Union[ChangeAccessRequest.UserAndGrants, _Mapping]] = ..., revoke: _Optional[_Union[ChangeAccessRequest.UserAndGrants, _Mapping]] = ..., set_mode: _Optional[_Union[ChangeAccessRequest.SetMode, _Mapping]] = ..., after_version: _Optional[int] = ...) -> None: ...
+    all_namespaces: bool
+    def __init__(self, add_user: _Optional[_Union[ChangeAccessRequest.UserAndKey, _Mapping]] = ..., remove_user: _Optional[str] = ..., remove_key: _Optional[_Union[ChangeAccessRequest.UserAndKey, _Mapping]] = ..., grant: _Optional[_Union[ChangeAccessRequest.UserAndGrants, _Mapping]] = ..., revoke: _Optional[_Union[ChangeAccessRequest.UserAndGrants, _Mapping]] = ..., set_mode: _Optional[_Union[ChangeAccessRequest.SetMode, _Mapping]] = ..., after_version: _Optional[int] = ..., all_namespaces: bool = ...) -> None: ...
 
 class ChangeAccessResponse(_message.Message):
     __slots__ = ("version", "unconfirmed_node_ids")

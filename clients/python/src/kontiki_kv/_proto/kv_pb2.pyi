@@ -200,20 +200,22 @@ class DeleteResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[int] = ..., existed: bool = ...) -> None: ...
 
 class DeleteRangeRequest(_message.Message):
-    __slots__ = ("start", "end", "request_id", "route", "namespace", "namespace_id")
+    __slots__ = ("start", "end", "unbounded", "request_id", "route", "namespace", "namespace_id")
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    UNBOUNDED_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     start: bytes
     end: bytes
+    unbounded: bool
     request_id: RequestId
     route: Route
     namespace: str
     namespace_id: int
-    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., unbounded: bool = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
 
 class DeleteRangeResponse(_message.Message):
     __slots__ = ("header", "deleted", "resume")
@@ -578,14 +580,16 @@ class DeleteOp(_message.Message):
     def __init__(self, key: _Optional[bytes] = ...) -> None: ...
 
 class DeleteRangeOp(_message.Message):
-    __slots__ = ("start", "end", "paged")
+    __slots__ = ("start", "end", "unbounded", "paged")
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    UNBOUNDED_FIELD_NUMBER: _ClassVar[int]
     PAGED_FIELD_NUMBER: _ClassVar[int]
     start: bytes
     end: bytes
+    unbounded: bool
     paged: bool
-    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., paged: bool = ...) -> None: ...
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., unbounded: bool = ..., paged: bool = ...) -> None: ...
 
 class DeletePrefixOp(_message.Message):
     __slots__ = ("prefix",)
