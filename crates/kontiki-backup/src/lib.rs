@@ -93,12 +93,13 @@ pub use store::Location;
 pub use store::s3::S3;
 pub use summary::Summary;
 
-/// The items that `kontiki recover`, `import` and `export` share with backups.
+/// The items that `kontiki recover`, `import`, `export` and `namespace create` share with backups.
 #[doc(hidden)]
 pub mod shared {
     pub use crate::format::row::{SavedRow, lifetimes};
     #[cfg(feature = "rocksdb")]
     pub use crate::rebuild::{Plan, place::TargetDir, tables::Intake};
+    pub use crate::restore::namespace::recreate_pinned;
 }
 
 #[cfg(test)]

@@ -40,6 +40,28 @@ fn delete(name: &str, now: bool) -> NamespaceChange {
     NamespaceChange::Delete { name: name.into(), now }
 }
 
+#[test]
+fn one_wrong_clock_does_not_shorten_the_time_to_undelete() {
+    const TWO_DAYS_MS: i64 = 48 * 3_600_000;
+    // Without rebalancing, the first node keeps leading the system partition.
+    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        create(&client, "orders").await?.put("k", "kept").await?;
+
+        // The leader's clock is behind at the deletion, then right, and then ahead.
+        cluster.jump_clock(1, -TWO_DAYS_MS).await?;
+        change(&client, delete("orders", false)).await?;
+        for _ in 0..2 {
+            cluster.jump_clock(1, TWO_DAYS_MS).await?;
+            sleep(Duration::from_secs(15)).await;
+        }
+
+        change(&client, NamespaceChange::Undelete { name: "orders".into() }).await?;
+        assert_eq!(pairs(&client.namespace("orders").await?).await?, "k=kept");
+        Ok(())
+    });
+}
+
 /// Returns the total size of all user partitions, as their leaders estimate it.
 async fn stored_bytes(client: &Client) -> Outcome<u64> {
     let reports = client.replica_reports().await?.into_iter().filter(|report| report.descriptor.id.0 > 1);

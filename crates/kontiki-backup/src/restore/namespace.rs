@@ -6,9 +6,10 @@ use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 
 use futures::future::BoxFuture;
-use kontiki_client::Client;
+use kontiki_client::{AccessChanged, Client};
+use kontiki_etcd::import::Target;
 use kontiki_types::access::Mode;
-use kontiki_types::namespace::{DEFAULT_NAME, Namespace, NamespaceChange, Selection, check_name};
+use kontiki_types::namespace::{DEFAULT_NAME, DRAFT_PREFIX, Namespace, NamespaceChange, Selection, check_name};
 use kontiki_types::{Error, ErrorKind, Level, NodeId};
 
 use super::replaced::Replaced;
@@ -18,7 +19,7 @@ use crate::format::feed::Rows;
 use crate::format::row::Pinned;
 use crate::load::load;
 use crate::load::namespaces::{Targets, create};
-use crate::load::versions::raise_clocks;
+use crate::load::versions::{first_revision, raise_clocks};
 use crate::summary::Summary;
 
 /// The maximum number of namespace names listed in one message.
@@ -187,13 +188,32 @@ async fn prepare(client: &Client, name: &str, replace: bool, pinned: &mut Pinned
     }
 
     // A later run for the same name deletes this run's temporary namespace, which makes this run fail.
-    let drafts = format!("restoring-{:08x}-", crc32fast::hash(name.as_bytes()));
+    let drafts = format!("{DRAFT_PREFIX}{:08x}-", crc32fast::hash(name.as_bytes()));
     for left in &existing {
         if left.name.starts_with(&drafts) {
             client.change_namespace(NamespaceChange::Delete { name: left.name.clone(), now: true }).await?;
         }
     }
     Ok((format!("{drafts}{:016x}", RandomState::new().hash_one(())), replaced))
+}
+
+/// Creates an empty pinned namespace under a name that another one has had. Like a restored one, it starts above all the revisions
+/// that etcd clients have seen.
+pub async fn recreate_pinned(client: &Client, name: &str) -> Result<AccessChanged, Error> {
+    let (draft, _) = prepare(client, name, false, &mut Pinned::default()).await?;
+    let created = async {
+        let own = client.pin_namespace(&draft).await?;
+        let first = first_revision(&own, 0).await?;
+        Target::begin(own, 0, first).await?.finish().await?;
+        client.change_namespace(NamespaceChange::Rename { name: draft.clone(), to: name.to_owned(), keep: false }).await
+    };
+
+    let created = created.await;
+    if created.is_err() {
+        // If this fails too, the next attempt removes the draft.
+        let _ = client.change_namespace(NamespaceChange::Delete { name: draft, now: true }).await;
+    }
+    created
 }
 
 /// Deletes the temporary namespace after a failed restore, and appends the resulting state to the failure's message.

@@ -2,7 +2,8 @@
 
 use kontiki::access::{Mode, Right, relative_time};
 use kontiki::namespace::{Namespace, NamespaceList, Selection, Usage};
-use kontiki::{Client, NamespaceChange, Quotas};
+use kontiki::{AccessChanged, Client, Error, ErrorKind, NamespaceChange, Quotas};
+use kontiki_backup::shared::recreate_pinned;
 use serde_json::{Value, json};
 
 use super::user::unconfirmed;
@@ -13,13 +14,13 @@ use crate::values::{mark_unverified, show_bytes};
 /// Applies a change to a namespace, or lists the namespaces if `change` is `None`.
 pub async fn run(client: &Client, output: Output, change: Option<NamespaceChange>) -> Result<(), Stop> {
     let Some(change) = change else { return list(&client.namespaces().await?, output) };
-    let changed = client.change_namespace(change.clone()).await?;
+    let changed = match &change {
+        NamespaceChange::Pin { name } => pin(client, name).await?,
+        _ => client.change_namespace(change.clone()).await?,
+    };
     let unconfirmed = unconfirmed(&changed);
     if matches!(change, NamespaceChange::Create { .. } | NamespaceChange::Pin { .. }) {
         warn_of_wide_grants(client).await;
-    }
-    if let NamespaceChange::Rename { to, .. } = &change {
-        warn_of_revisions(client, to).await;
     }
     let human = || match &change {
         NamespaceChange::Delete { name, now: false } => {
@@ -45,18 +46,16 @@ async fn warn_of_wide_grants(client: &Client) {
     }
 }
 
-/// Warns that a renamed pinned (etcd-compatible) namespace keeps its own revision, which may be lower than revisions that etcd
-/// clients have already seen under the new name. A failure here does not affect the rename.
-async fn warn_of_revisions(client: &Client, name: &str) {
-    let Ok(all) = client.list_namespaces(Selection::All).await else { return };
-    let Some(renamed) = all.namespaces.iter().find(|one| one.is_called(name)) else { return };
-    if client.namespace_of(renamed).is_pinned().await.unwrap_or(false) {
-        say(&format!(
-            "kontiki: {name} is pinned and continues from its own revision; if another namespace had this name before, restart the \
-             etcd clients that used it, or their watches may miss writes; to keep revisions rising, use a backup and `kontiki restore \
-             --into {name} --replace` instead of a rename"
-        ));
+/// Creates a pinned (etcd-compatible) namespace. If another one has had the name, the revisions go on above its own.
+async fn pin(client: &Client, name: &str) -> Result<AccessChanged, Error> {
+    let refusal = match client.change_namespace(NamespaceChange::PinOnce { name: name.to_owned() }).await {
+        Err(error) if error.kind() == ErrorKind::Invalid => error,
+        created => return created,
+    };
+    if client.list_namespaces(Selection::All).await?.namespaces.iter().any(|one| one.is_called(name)) {
+        return Err(refusal);
     }
+    recreate_pinned(client, name).await
 }
 
 fn list(all: &NamespaceList, output: Output) -> Result<(), Stop> {

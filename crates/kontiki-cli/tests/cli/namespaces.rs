@@ -3,6 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use kontiki::pinned::{Call, Freshness, Query};
 use kontiki::{ErrorKind, QuotaChange, Version, WatchOptions, WriteBatch};
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -60,16 +61,19 @@ async fn a_namespace_is_created_limited_renamed_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn renaming_a_pinned_namespace_warns_about_its_revisions() {
+async fn the_revisions_under_the_name_of_a_pinned_namespace_never_go_backwards() {
     let server = Server::start(&[], &[], Stdio::inherit()).await;
-    for line in ["namespace create plain", "namespace create old --pinned"] {
-        ok(&server, line).await;
+    for line in ["create etcd --pinned", "create other --pinned", "rename etcd old", "rename old etcd", "delete etcd --now"] {
+        ok(&server, &format!("namespace {line}")).await;
     }
-    let (code, _, err) = server.run(&["namespace", "rename", "plain", "other"]).await;
-    assert!(code == Some(0) && !err.contains("revision"), "{code:?} {err}");
-    let (code, out, err) = server.run(&["namespace", "rename", "old", "etcd"]).await;
-    assert!(code == Some(0) && out.starts_with("done: ") && out.lines().count() == 1, "{code:?} {out} {err}");
-    assert!(err.contains("restart the etcd clients") && err.contains("restore --into etcd --replace"), "{err}");
+    fails(&server, "namespace rename other etcd", 2, "could see revisions go backwards").await;
+
+    ok(&server, "namespace create etcd --pinned").await;
+    let client = kontiki::Client::connect([server.addr.clone()]).await.expect("connects");
+    let own = client.namespace("etcd").await.expect("it is there");
+    let answer = own.pinned(Call::Query(Query::Members, Freshness::Linearizable)).await.expect("it answers");
+    assert!(answer.revision > 1_000_000_000, "{}", answer.revision);
+    assert!(!ok(&server, "namespace list").await.contains("restoring"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

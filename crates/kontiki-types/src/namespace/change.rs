@@ -164,8 +164,8 @@ impl NamespaceChange {
     #[doc(hidden)]
     pub fn freed_name(name: &str) -> Reject {
         Reject::invalid(format!(
-            "the pinned namespace {name} was renamed or deleted; undo that, give another namespace its name, restore or import \
-             into it, or create an empty one: kontiki namespace create {name} --pinned"
+            "the pinned namespace {name} was renamed or deleted; undo that, restore or import into it, \
+             or create an empty one: kontiki namespace create {name} --pinned"
         ))
     }
 

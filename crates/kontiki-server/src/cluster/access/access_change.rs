@@ -24,7 +24,7 @@ use serde::Serialize;
 
 pub(crate) use self::logins::change_logins;
 use self::logins::note_pinned;
-use crate::cluster::access::succession;
+use crate::cluster::access::{clocks, succession};
 use crate::cluster::members::{changes, replication};
 use crate::cluster::system::audit;
 use crate::cluster::system::survey::Statuses;
@@ -136,7 +136,9 @@ async fn change_namespace_if(
         return Err(CallError::unavailable("the namespace has changed meanwhile; ask again"));
     }
 
-    let id = change.apply(&mut table, this.wall_ms())?;
+    let begins_grace_period = is_replacement || matches!(change, NamespaceChange::Delete { now: false, .. });
+    let now_ms = if begins_grace_period { clocks::period_start_ms(this).await } else { this.wall_ms() };
+    let id = change.apply(&mut table, now_ms)?;
     let mut ops = Vec::new();
     if this.level.allows(Level::CATCH_UP) {
         let is_pinned = table.get(id).is_some_and(Namespace::is_reserved)
@@ -144,6 +146,9 @@ async fn change_namespace_if(
         if change.limits_total_bytes() && !is_pinned {
             let why = "only a pinned (etcd-compatible) namespace has a quota of total bytes; limit this one with --bytes";
             return Err(Reject::invalid(format!("cannot {change}: {why}")).into());
+        }
+        if is_pinned && let NamespaceChange::Rename { name, to, .. } = change {
+            succession::check_pinned_rename(this, &system, id, (name, to)).await?;
         }
         ops.extend(succession::note(this, &system, (policy.namespaces(), &mut table), id, !is_pinned).await?);
     }

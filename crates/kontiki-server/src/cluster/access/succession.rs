@@ -13,9 +13,9 @@
 use std::time::Duration;
 
 use kontiki_raft::Group;
-use kontiki_storage::system::access::{put_former_names, read_former_names};
-use kontiki_types::namespace::Namespaces;
-use kontiki_types::{Bytes, CallError, ClockKind, KeyRange, NamespaceId, Op, Version};
+use kontiki_storage::system::access::{put_former_names, read_former_names, read_former_pinned_names};
+use kontiki_types::namespace::{DRAFT_PREFIX, Namespaces};
+use kontiki_types::{Bytes, CallError, ClockKind, KeyRange, NamespaceId, Op, Reject, Version};
 use tokio::time::{sleep, timeout};
 
 use crate::state::this_node::ThisNode;
@@ -58,6 +58,29 @@ pub(crate) async fn note(
     freed.extend(names(before, id).into_iter().map(|name| (name, id)));
     freed.retain(|(name, _)| after.named(name).is_none());
     Ok((freed != stored).then(|| put_former_names(&freed)))
+}
+
+/// Refuses to give the pinned namespace `id` the name that another pinned one has had. Its revision cannot be raised, so the etcd
+/// clients of that name could miss writes. A restore's draft is exempt, because it starts above all earlier revisions.
+pub(crate) async fn check_pinned_rename(
+    this: &ThisNode,
+    system: &Group,
+    id: NamespaceId,
+    (name, to): (&str, &str),
+) -> Result<(), CallError> {
+    let reader = system.reader().clone();
+    let read = move || read_former_names(&reader).and_then(|all| Ok((all, read_former_pinned_names(&reader)?)));
+    let (freed, pinned) = this.disk.blocking(read).await??;
+    let was_of_another = freed.iter().any(|(former, owner)| former == to && *owner != id);
+    if !was_of_another || pinned.iter().all(|former| former != to) || name.starts_with(DRAFT_PREFIX) {
+        return Ok(());
+    }
+
+    let why = format!(
+        "another pinned namespace was called {to}, so its etcd clients could see revisions go backwards; copy the keys with \
+         `kontiki -n {name} backup --to DIR` and `kontiki restore --from DIR --into {to}`, or choose another name"
+    );
+    Err(Reject::invalid(why).into())
 }
 
 fn names(table: &Namespaces, id: NamespaceId) -> Vec<String> {

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::usage;
 use crate::cluster::access::access_change::change_namespace;
+use crate::cluster::access::clocks;
 use crate::cluster::reshape::Repartitioner;
 use crate::cluster::system::system_write::{self, leading};
 use crate::state::origin::Origin;
@@ -52,13 +53,16 @@ pub(super) async fn remove_deleted(this: &ThisNode) {
 }
 
 async fn expire(this: &ThisNode) -> Result<(), CallError> {
-    let now_ms = this.wall_ms();
-    let due: Vec<_> = {
+    let due_at = |now_ms: u64| -> Vec<NamespaceChange> {
         let policy = this.access.policy();
         let due = policy.namespaces().all().filter(|namespace| namespace.gone_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
         due.map(|namespace| NamespaceChange::Expire { name: namespace.name.clone() }).collect()
     };
-    for change in due {
+    if due_at(this.wall_ms()).is_empty() {
+        return Ok(());
+    }
+
+    for change in due_at(clocks::reached_ms(this).await) {
         change_namespace(this, &Origin::EMBEDDED, &change, this.access.version()).await?;
     }
     Ok(())
