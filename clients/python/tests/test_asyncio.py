@@ -120,6 +120,22 @@ def test_transaction_body_must_be_async(run):
     run(test)
 
 
+def test_watch_delivers_the_writes_before_its_first_read(run):
+    async def test(db):
+        await db.put("k", "before")
+        watch = db.watch()
+        await db.put("k", "after")
+        await db.put("k", "later")
+        async with watch:
+            await db.put("k", "last")
+            values = []
+            while b"last" not in values:
+                values += [event.value for event in (await anext(watch)).events]
+        assert values == [b"after", b"later", b"last"]
+
+    run(test)
+
+
 def test_cancelled_read_of_a_watch_loses_nothing(run):
     async def test(db):
         async with db.watch() as watch:

@@ -540,6 +540,13 @@ def test_watch_delivers_the_writes_of_its_own_block(db):
         assert until(lambda: next(resumed).events)[0].value == b"first"
 
 
+def test_watch_starts_when_it_is_created(db, kontiki_node, kontiki_namespace):
+    watch = db.watch("k")
+    kontiki_node.run("-n", kontiki_namespace, "put", "k", "from another client")
+    with watch:
+        assert until(lambda: next(watch).events)[0].value == b"from another client"
+
+
 def test_watch_delivers_rows_and_then_an_expiry(db):
     version = db.write(Batch().put("k", "old").put("k2", "unwatched")).version
     with db.watch(key="k", rows_first=True) as watch:

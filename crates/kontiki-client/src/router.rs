@@ -23,6 +23,7 @@ mod map_cache;
 mod membership;
 mod namespace;
 mod nearest;
+mod new_watches;
 mod observe;
 mod partitioning;
 pub(crate) mod peers;
@@ -52,6 +53,7 @@ use tracing::debug;
 
 pub(crate) use call::Call;
 pub(crate) use confirmed::Confirmed;
+pub(crate) use new_watches::EarlyWrites;
 pub(crate) use read::Served;
 pub(crate) use recent::Recent;
 pub(crate) use watch::PartitionStream;
@@ -61,6 +63,7 @@ use self::elections::Elections;
 use self::gateway::Searches;
 use self::map_cache::{MapCache, View};
 use self::nearest::Nearest;
+use self::new_watches::NewWatches;
 use self::peers::Peers;
 use self::replaced::Replaced;
 use self::retry::{Action, Pace, decide, may_be_applied};
@@ -88,6 +91,7 @@ pub(crate) struct Router {
     pub(crate) peers: Arc<Peers>,
     pub(crate) map: Arc<MapCache>,
     pub(crate) sessions: Sessions,
+    pub(crate) new_watches: Arc<NewWatches>,
     nearest: Nearest,
     searches: Searches,
     elections: Elections,
@@ -179,6 +183,7 @@ impl Router {
             peers: Arc::new(peers),
             map: Arc::default(),
             sessions: Sessions::default(),
+            new_watches: Arc::default(),
             nearest: Nearest::default(),
             searches: Searches::default(),
             elections: Elections::default(),

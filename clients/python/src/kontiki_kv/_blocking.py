@@ -72,10 +72,13 @@ class Scan:
 
 
 class Watch:
-    """An iterator that yields an update about once a second or more often. Entering `with` or reading starts it."""
+    """An iterator that yields an update about once a second or more often."""
 
     def __init__(self, core: aio.Watch) -> None:
         self._core = core
+        # Any other watch has a snapshot or a position, and so misses nothing however late it starts.
+        if core._starts_now:
+            finish(core.__aenter__())
 
     close = _plain(aio.Watch.close)
 

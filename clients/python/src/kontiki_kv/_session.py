@@ -2,6 +2,7 @@
 
 import os
 import threading
+from weakref import WeakValueDictionary
 
 from ._clock import monotonic
 from ._connection import OPEN_SESSION, WRITE, Connection, backoff
@@ -55,18 +56,34 @@ def _anchor(request: kv_pb2.WriteRequest) -> bytes:
     return min(keys if request.ops else (condition.key for condition in request.conditions), default=b"")
 
 
+class EarlyWrites:
+    """The lowest version that the client has written in a namespace since it created a watch, which has not started yet."""
+
+    def __init__(self, namespace_id: int) -> None:
+        self.namespace_id = namespace_id
+        self.lowest: int | None = None
+
+
 class Writer:
     """Sends the writes of one connection. When a session is full it opens another, so one slow write delays no other."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._session: _Session | None = None
+        self._followed: WeakValueDictionary[int, EarlyWrites] = WeakValueDictionary()
+
+    def follow(self, namespace_id: int) -> EarlyWrites:
+        """Reports the writes that are sent from now on to the result, for as long as it is referenced."""
+        early = EarlyWrites(namespace_id)
+        self._followed[id(early)] = early
+        return early
 
     async def write(self, request: kv_pb2.WriteRequest, deadline: float) -> kv_pb2.WriteResponse:
         connection, expiries = self._connection, 0
         for outside in (running := RUNNING.get()):
             outside.check_write(self, request)
         request.after_version = connection.highest_seen
+        followers = self._followed.valuerefs()
         while True:
             session = self._session
             if session is None or not (sequence := session.begin(request.request_id)):
@@ -76,6 +93,9 @@ class Writer:
             try:
                 response = await connection.call(WRITE, request, deadline)
                 connection.observe(response.version)
+                for follower in followers:
+                    if (early := follower()) and early.namespace_id == request.namespace_id:
+                        early.lowest = min(early.lowest or response.version, response.version)
                 for outside in running:
                     outside.note_write(self, request, response)
                 return response

@@ -20,7 +20,8 @@ _STALL_TIMEOUT, _STALL_TIMEOUT_MAX = 2.0, 60.0
 class Watch:
     """An iterator that yields an update about once a second or more often, even during an outage.
 
-    It starts when `async with` is entered or it is first read, and has one reader at a time. A cancelled read loses no update.
+    It delivers every write that its client completes after creating it, and those of other clients once `async with` is entered
+    or it is first read. It has one reader at a time. A cancelled read loses no update.
     """
 
     def __init__(self, scope: Scope, create: watch_pb2.CreateWatch) -> None:
@@ -35,6 +36,8 @@ class Watch:
         self._complete_at: float | None = None
         self._has_started = self._is_closed = False
         self._unread: Update | None = None
+        self._starts_now = not create.rows_first and create.WhichOneof("from") is None
+        self._early_writes = scope.writer.follow(scope.namespace_id) if self._starts_now else None
 
     def __aiter__(self) -> "Watch":
         return self
@@ -99,6 +102,8 @@ class Watch:
             node = self._node = connection.node if self._node is None else self._node
             if (stream := self._stream) is None or stream.is_inherited():
                 self._parts, self._stalled = [], 0.0
+                if (early := self._early_writes) and early.lowest and not self._has_started:
+                    self._create.after_version = early.lowest - 1
                 stream = self._stream = Stream(connection, node, self._create)
             if failure := await self._read(stream, connection.addresses[node], min(deadline - now, _UPDATE_INTERVAL)):
                 self._stream, self._node = None, (node + 1) % len(connection.addresses)
@@ -157,3 +162,4 @@ class Watch:
         self._unread = Update(events, response.mark, None, parts[0].restarts)
         self._parts, stream.head = [], stream.head.following
         self._create.mark, self._complete_at, self._has_started = response.mark, complete_at, True
+        self._early_writes = None

@@ -230,7 +230,7 @@ class Client:
         in_order: bool = True,
         keys_only: bool = False,
     ) -> Watch:
-        """Watches a prefix, a key or `[start, end)`. Every write sent after the watch has started is delivered exactly once.
+        """Watches a prefix, a key or `[start, end)`. Each later write is delivered exactly once.
 
         `after` is the `mark` of an update, also as hexadecimal text, or the `version` of a scan. `rows_first` starts with a
         snapshot of all rows. Events arrive in version order, and each transaction in a single update. With `in_order=False`, no

@@ -2,16 +2,18 @@
 //!
 //! ```text
 //!   options   what to watch
+//!   start     finds the version after which a watch of new writes starts
 //!   watcher   scans the initial snapshot, then runs one stream per partition and builds a resume token for all of them
 //!   sorter    buffers events until all partitions have reached their version, unless the watch is unordered
 //!   demand    decides when to advance the clock of a partition that holds events back
 //! ```
 //!
-//! A watch is driven by its caller's task. While it is not polled, it requests nothing.
+//! A watch is driven by its caller's task. While it is not polled, it requests nothing but its start version.
 
 mod demand;
 mod options;
 mod sorter;
+mod start;
 mod watcher;
 
 use std::pin::Pin;
@@ -53,7 +55,7 @@ pub struct Update {
 }
 
 /// A stream that yields at least one update per second. It ends only after an error. Dropping it cancels the watch.
-#[must_use = "a watch begins when it is polled"]
+#[must_use = "a watch delivers nothing unless it is polled"]
 pub struct Watch {
     /// The mutex is never locked. It only makes the watch `Sync`.
     updates: Mutex<BoxStream<'static, Result<Update, Error>>>,
@@ -82,8 +84,9 @@ impl Stream for Watch {
 
 /// Watches.
 impl Client {
-    /// Watches a key, prefix or range. The watch starts when it is first polled, and its first update arrives immediately.
-    /// Every write sent after that update is delivered. The watch survives node failures, splits and merges.
+    /// Watches a key, prefix or range. Every write that this client or a clone sends after this call is delivered. So are those
+    /// of other clients once the watch has reached the cluster, which its first update confirms. That update arrives immediately.
+    /// The watch survives node failures, splits and merges.
     ///
     /// Each update has whole transactions, in version order, however the keys are partitioned. While one partition of the range
     /// is unavailable, the events of the others therefore wait too. `WatchOptions::unordered` gives that up for the lowest delay.

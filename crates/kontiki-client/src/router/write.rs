@@ -67,6 +67,7 @@ impl Router {
         let request = txn.write.request;
         let mut ticket = None::<Ticket>;
         let namespace = txn.namespace();
+        let new_watches = self.new_watches.affected_by(txn);
         loop {
             // Locate the leader anew for each attempt, because a failed one may have corrected the map.
             let (target, others) = match self.target(call, Aim::Leader, |map| place(map, txn, extent)).await {
@@ -113,6 +114,10 @@ impl Router {
             match attempted {
                 Ok(Ok((branch, reply))) => {
                     self.named(reply.version);
+                    // With the caller's own request id, the reply may be that of an earlier call.
+                    if request.is_none() || reply.version > seen {
+                        new_watches.report(reply.version);
+                    }
                     return Ok(Written { partition: target.partition, others, branch, reply });
                 }
                 Ok(Err(Next::Again)) => {}

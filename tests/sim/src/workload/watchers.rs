@@ -192,6 +192,7 @@ impl Watcher {
     /// Runs one watch. Returns whether the watcher is done.
     async fn watch(&mut self, state: &mut WatcherState) -> Result<bool, Error> {
         let shared = Arc::clone(&self.caller.shared);
+        let seen_before = self.caller.client.token();
         let mut watch = self.caller.client.watch(state.options());
         let name = self.name(state);
         let number = shared.ledger().watches.len();
@@ -212,6 +213,10 @@ impl Watcher {
             }
             if count == 0 && kept.is_none() && state.rows_first != update.restarts {
                 shared.violated(format!("watchers: the first update of {name} says restarts: {}", update.restarts));
+            }
+            // The watch starts below any write that its client has made meanwhile. An earlier write may have a higher version.
+            if count == 0 && !state.rows_first && self.caller.client.token() != seen_before {
+                shared.ledger().watches[number].called_us = 0;
             }
 
             let mut taken = state.take(&update);

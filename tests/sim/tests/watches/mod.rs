@@ -1,4 +1,5 @@
-//! Watches over several partitions: their order, and what it costs.
+//! Watches over several partitions: where they start, their order, and what it costs.
 
 mod cost;
 mod order;
+mod start;

@@ -20,11 +20,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::demand::{Demand, REPEAT_AFTER};
 use super::options::{Start, WatchOptions};
 use super::sorter::Sorter;
+use super::start::{self, Starting};
 use crate::client::Client;
-use crate::client::batch::WriteBatch;
 use crate::client::keys::user;
 use crate::endpoint::delivery::Delivery;
-use crate::router::{Extent, Failure, PartitionStream};
+use crate::router::{Failure, PartitionStream};
 
 /// How long the caller waits at least for an update without events.
 const EMPTY_UPDATE_AFTER: Duration = Duration::from_millis(400);
@@ -77,6 +77,8 @@ pub(super) struct Watcher {
     range: KeyRange,
     cluster: ClusterId,
     phase: Phase,
+    /// Set until the first poll, if the watch has neither a position nor an initial snapshot.
+    starting: Option<Starting>,
     /// The pieces cover the range without gaps or overlaps, in key order.
     pieces: Vec<Piece>,
     /// One partition stream for each piece that has not reached the sorter's version limit, `until`. If there are no streams, the
@@ -100,6 +102,8 @@ impl Watcher {
         let range = KeyRange::in_namespace(client.namespace, &options.start, &options.end);
         let cluster = ClusterId([0; 16]);
         let phase = Phase::Begin;
+        let starts_now = options.from == Start::Now && !options.rows_first;
+        let starting = starts_now.then(|| Starting::new(&client, &range, &options.start));
         let pieces = Vec::new();
         let streams = FuturesUnordered::new();
         Self {
@@ -108,6 +112,7 @@ impl Watcher {
             range,
             cluster,
             phase,
+            starting,
             pieces,
             streams,
             paused: Vec::new(),
@@ -167,13 +172,13 @@ impl Watcher {
         self.client.router().await_level(Level::LEASES, "watches", &mut self.client.call()).await?;
         self.cluster = self.client.cluster().ok_or_else(|| CallError::unavailable("no node has reported its cluster id yet"))?;
         match self.options.from.clone() {
-            Start::Now if self.options.rows_first => {
-                self.restart().await?;
-                return self.rows(self.range.start.clone(), true).await;
-            }
             Start::Now => {
-                let now = self.now().await?;
-                self.start_at(Frontier::even(now), Phase::Events);
+                let Some(starting) = self.starting.take() else {
+                    self.restart().await?;
+                    return self.rows(self.range.start.clone(), true).await;
+                };
+                let version = starting.version(&self.client, &self.range, &self.options.start).await?;
+                self.start_at(Frontier::even(version), Phase::Events);
             }
             Start::Version(version) => {
                 self.client.router().check_reached(&self.range.start, version, self.client.call()).await?;
@@ -197,24 +202,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Returns a version that is at or above all acknowledged writes, and below all future writes.
     async fn now(&mut self) -> Result<Version, CallError> {
-        let router = self.client.router();
-        let now = router.common_version(&self.range, &ReadLevel::Linearizable, self.client.call()).await?;
-        if now > Version::ZERO {
-            return Ok(now);
-        }
-        // A snapshot at version zero is not kept readable, so advance the partition's clock with an empty write.
-        let nothing = WriteBatch::moving_clock_at(&self.options.start).into_write(self.client.namespace);
-        match router
-            .write(&mut nothing.into(), Version::ZERO, Extent::Any, &mut self.client.call())
-            .await
-            .map_err(Failure::into_call)
-        {
-            Err(CallError::Ambiguous(unknown)) => return Err(CallError::unavailable(unknown.reason)),
-            written => written?,
-        };
-        router.common_version(&self.range, &ReadLevel::Linearizable, self.client.call()).await
+        start::now(&self.client, &self.range, &self.options.start).await
     }
 
     async fn restart(&mut self) -> Result<(), CallError> {
