@@ -334,7 +334,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     }
 
     /// Like [`Table::put`], but fails with `ErrorKind::ConditionFailed` unless the row still has the version that
-    /// [`Table::get_versioned`] has returned. Returns the row's new version.
+    /// [`Table::get_versioned`] has returned. The row keeps its TTL. Returns its new version.
     #[doc(alias = "compare_and_swap", alias = "if_match")]
     pub async fn put_if<Q: KeyLike<K> + ?Sized>(&self, key: &Q, version: Version, value: &V) -> Result<Version, Error> {
         self.0.raw.put_if(version, self.0.encode(self.stored_key(key), value)?).await

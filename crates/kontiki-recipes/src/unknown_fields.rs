@@ -34,14 +34,23 @@ pub(crate) fn recode<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<Vec
 /// Returns `new` with the unknown content of `stored`, or `None` if `new` can be stored as it is. The error is the path of the
 /// content that would be lost.
 pub(crate) fn keep(stored: &[u8], new: &[u8], recode: Recode) -> Result<Option<Vec<u8>>, String> {
-    let Ok(known) = recode(stored) else {
-        // Damage may be overwritten. A value with further fields is more likely the work of a newer program.
-        let is_json = serde_json::from_slice::<serde::de::IgnoredAny>(stored).is_ok();
-        return is_json.then(|| Tally::of(stored, new, Nulls::Ignored).missing_field()).flatten().map_or(Ok(None), Err);
-    };
+    let Ok(known) = recode(stored) else { return newer_content(stored, new, recode).map_or(Ok(None), Err) };
 
     // A null nearly always means the same as an absent field, so it is kept where possible, but is no reason to refuse.
     merge(stored, &known, new, recode, Nulls::Counted).or_else(|_| merge(stored, &known, new, recode, Nulls::Ignored))
+}
+
+/// Returns the path at which an undecodable value may be the work of a newer program, such as an unknown variant. Text that is no
+/// JSON is damage, and may be overwritten. So may a value of another kind than the new one, unless it has fields.
+fn newer_content(stored: &[u8], new: &[u8], recode: Recode) -> Option<String> {
+    serde_json::from_slice::<serde::de::IgnoredAny>(stored).ok()?;
+    let opening = |json: &[u8]| Some(text::kind(json)).filter(|kind| b"{[\"".contains(kind));
+    if opening(stored) != opening(new) {
+        return Tally::of(stored, new, Nulls::Ignored).missing_field();
+    }
+
+    let line: Vec<u8> = stored.iter().map(|byte| if *byte == b'\n' { b' ' } else { *byte }).collect();
+    Some(text::path_at(&line, recode(&line).err()?))
 }
 
 /// Returns the path of some content of a stored value that its type decodes, but does not know.

@@ -44,7 +44,7 @@ fn insert_update_and_put_if_lose_no_concurrent_write() {
 }
 
 #[test]
-fn a_touch_extends_a_ttl_that_an_update_keeps() {
+fn a_touch_extends_a_ttl_that_update_and_put_if_keep() {
     Cluster::builder().nodes(1).boundaries(["versioned/.schema"]).run(|cluster| async move {
         let client = cluster.client().await?;
         for table in [Table::<u64, u64>::new(&client, "plain")?.plain(), Table::new(&client, "versioned")?.version(1)] {
@@ -52,6 +52,8 @@ fn a_touch_extends_a_ttl_that_an_update_keeps() {
             assert!(table.touch(&1, 3 * TTL).await?);
             sleep(2 * TTL).await;
             assert_eq!(table.update(&1, |n| *n += 1).await?, Some(2));
+            let (_, version) = table.get_versioned(&1).await?.ok_or("the row exists")?;
+            table.put_if(&1, version, &3).await?;
             sleep(2 * TTL).await;
             assert_eq!((table.touch(&1, TTL).await?, table.get(&1).await?), (false, None));
         }

@@ -228,8 +228,7 @@ impl RawTable {
     }
 
     pub(super) fn undecodable(&self, row_key: &[u8], why: &dyn fmt::Display) -> Error {
-        let why =
-            format!("{} cannot be decoded: {why}; correct the type, or overwrite or delete the row", self.describe(row_key));
+        let why = format!("{} cannot be decoded: {why}; correct the type, or delete the row", self.describe(row_key));
         Error::with_source(ErrorKind::Undecodable, why, UndecodableRow { stored_key: Bytes::copy_from_slice(row_key) })
     }
 }

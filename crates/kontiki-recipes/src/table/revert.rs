@@ -66,12 +66,15 @@ impl RawTable {
         let min_version = |row: Option<Row>| row.map_or(Ok(0), |row| self.parse_schema(&row).map(|schema| schema.min_version));
         let then = min_version(self.client.get_with(self.schema_key.clone(), ReadLevel::Snapshot(version)).await?.value)?;
         let now = min_version(self.client.get(self.schema_key.clone()).await?)?;
-        if now <= then {
+
+        // An upgrade raises the version when it starts.
+        let position = self.client.get_with(format!("{}/.upgrade", self.name), ReadLevel::Snapshot(version)).await?;
+        if now <= then && position.value.is_none() {
             return Ok(());
         }
 
         let why = format!(
-            "the table `{}` was upgraded to version {now} after {version}, so its rows of that time are outdated; revert to a \
+            "the table `{}` was upgraded to version {now} during or after {version}, so its rows of that time are outdated; revert to a \
              later version, or import them with `kontiki import --force` and upgrade to a higher version",
             self.name
         );

@@ -105,7 +105,10 @@ impl RawTable {
                     format!("has version {}, not {expected}; read it again, and decide again", row.version)
                 }
                 (None, _) if expected != Version::ZERO => format!("no longer has version {expected}, because it is absent"),
-                _ => return self.replace_in(tx, &key, Some(value), Expiry::Never, Unknown::Keep).await.map(drop),
+                (row, _) => {
+                    let expiry = if row.is_some() { Expiry::Unchanged } else { Expiry::Never };
+                    return self.replace_in(tx, &key, Some(value), expiry, Unknown::Keep).await.map(drop);
+                }
             };
             Err(Error::new(ErrorKind::ConditionFailed, format!("{} {why}", self.describe(&key))))
         })

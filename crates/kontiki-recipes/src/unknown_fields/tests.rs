@@ -95,7 +95,7 @@ fn a_program_may_overwrite_and_remove_what_it_sees() {
     check(
         r#"
         {"state":"Frozen"}                        {"state":"Open"}            {"state":"Open"}
-        {"n":"undecodable"}                       {"n":1}                     {"n":1}
+        "undecodable"                             {"n":1}                     {"n":1}
         {"x":1,                                   {"n":1}                     {"n":1}
         {"map":{"a":{"x":1},"b":{"x":2}}}         {"map":{"b":{}}}            {"map":{"b":{"x":2}}}
         {"list":[{"n":1,"x":1},{"n":2,"x":2}]}    {"list":[{"n":2}]}          {"list":[{"n":2,"x":2}]}
@@ -110,7 +110,7 @@ fn a_program_may_overwrite_and_remove_what_it_sees() {
 fn a_refusal_names_what_would_be_lost() {
     check(
         r#"
-        {"n":"newer","map":{"a":{"x":1}}}         {"n":1,"map":{"a":{}}}      .map.a.x
+        {"map":{"a":{"n":"newer"}},"n":1}         {"n":1}                     .map.a.n
         {"former":1}                              {"n":2}                     .former
         {"former":1}                              {}                          .former
         {"list":[{"n":1,"x":1}]}                  {"list":[{"n":2}]}          .list.x

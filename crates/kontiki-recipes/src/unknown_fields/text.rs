@@ -67,6 +67,24 @@ pub(super) fn path<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> String {
     if path.is_empty() { ".".to_owned() } else { path }
 }
 
+/// Returns the path of the innermost value that reaches an offset.
+pub(super) fn path_at(json: &[u8], offset: usize) -> String {
+    let reaches = |part: &[u8]| part.as_ptr_range().end.addr() - json.as_ptr().addr() >= offset;
+    let mut names = Vec::new();
+    let mut value = json;
+    for _ in 0..DEPTH_MAX {
+        let inner = match kind(value) {
+            b'{' => fields(value).into_iter().find(|field| reaches(field.value)).map(|field| (Some(field.quoted), field.value)),
+            b'[' => parts(value).into_iter().find(|element| reaches(element)).map(|element| (None, element)),
+            _ => None,
+        };
+        let Some((name, inner)) = inner else { break };
+        names.extend(name);
+        value = inner;
+    }
+    path(names)
+}
+
 /// Returns a text that is equal for values which differ only in the order of their fields, as those of hash maps do.
 pub(super) fn ordered(json: &[u8]) -> Vec<u8> {
     canonical(json, false, 0)
