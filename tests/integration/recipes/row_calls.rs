@@ -124,8 +124,12 @@ fn a_revert_goes_through_the_indexes_and_names_duplicates() {
         assert_eq!((by_age.find(&1).revert_to(good).await?, users.range(..).fetch().await?), (1, before));
         assert_eq!((by_mail.check().await?, by_age.check().await?), (vec![], vec![]));
 
+        assert_invalid(users.upgrade(|_, _| Err("interrupted".into())).await, "interrupted");
+        let midway = client.put("midway", "").await?;
         users.upgrade(|_, user| Ok(user)).await?;
-        assert_invalid(users.range(..).revert_to(good).await, "was upgraded to version 1");
+        for version in [good, midway] {
+            assert_invalid(users.range(..).revert_to(version).await, "was upgraded to version 1");
+        }
         Ok(())
     });
 }
