@@ -3,14 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use kontiki::env::Env;
 use kontiki::recipes::{Index, Queue, SchemaError, Table, UniqueIndex, Watched};
 use kontiki::{Client, ErrorKind, Node, WriteBatch};
 use kontiki_launcher::{ASK_EVERY, ensure, until};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::program;
+use kontiki_types::Version;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -115,7 +117,7 @@ async fn write_jobs(client: &Client) -> BTreeMap<String, u128> {
     };
 
     push("anna", "dead").await;
-    fail_jobs(client, &Queue::new(client, "mail").attempts(1)).await;
+    fail_jobs(client, &Queue::new(client, "mail").attempts(1).skip_dead_jobs()).await;
     push("bo", "failing").await;
     fail_jobs(client, &queue).await;
     for (order_key, body) in [("anna", "first"), ("bo", "blocked"), ("anna", "second"), ("anna", "third")] {
@@ -153,40 +155,52 @@ async fn has_jobs(client: &Client, numbers: &BTreeMap<String, u128>) {
     assert_eq!(dead, [(numbers["dead"], &b"dead"[..], "the receiver is down")]);
 }
 
+/// Returns an environment whose wall clock starts a minute after a sample's last push, so that the long delay never ends.
+fn env_after(numbers: &BTreeMap<String, u128>) -> Env {
+    // A job's number begins with the version of its push.
+    let pushed = Version((numbers.values().max().expect("there are jobs") >> 24) as u64);
+    let mut env = Env::production();
+    let wall_ms = env.wall_ms.clone();
+    let began_ms = wall_ms();
+    env.wall_ms = Arc::new(move || pushed.ms() + 60_000 + wall_ms().saturating_sub(began_ms));
+    env
+}
+
 /// Unpacks each sample, lets `open` start a node with its data, and checks that data.
-async fn check_each(open: impl AsyncFn(&Path) -> Node) {
+async fn check_each(open: impl AsyncFn(&Path, Env) -> Node) {
     for folder in sample::folders_with(ARCHIVE) {
         let scratch = tempfile::tempdir().expect("a folder");
         sample::unpack(&folder.join(ARCHIVE), scratch.path());
         let numbers = std::fs::read(scratch.path().join("jobs.json")).expect("readable");
+        let numbers: BTreeMap<String, u128> = serde_json::from_slice(&numbers).expect("as it was written");
 
-        let node = open(scratch.path()).await;
+        let node = open(scratch.path(), env_after(&numbers)).await;
         let client = node.client().with_timeout(DEADLINE);
         has_tables(&client).await;
-        has_jobs(&client, &serde_json::from_slice(&numbers).expect("as it was written")).await;
+        has_jobs(&client, &numbers).await;
         node.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_directory_has_its_tables_and_jobs() {
-    check_each(async |sample| Node::open(sample.join("node-1")).await.expect("it opens")).await;
+    check_each(async |sample, env| Node::builder(sample.join("node-1")).start_in(env).await.expect("it opens")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_has_its_tables_and_jobs() {
-    check_each(async |sample| {
+    check_each(async |sample, env| {
         let data = sample.join("restored");
         kontiki_backup::Restore::new(sample.join("backup")).into_directory(&data).run().await.expect("restored");
-        Node::open(data).await.expect("it opens")
+        Node::builder(data).start_in(env).await.expect("it opens")
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_export_has_its_tables_and_jobs() {
-    check_each(async |sample| {
-        let node = Node::builder(sample.join("imported")).listen("127.0.0.1:0").start().await.expect("it starts");
+    check_each(async |sample, env| {
+        let node = Node::builder(sample.join("imported")).listen("127.0.0.1:0").start_in(env).await.expect("it starts");
         node.ready(DEADLINE).await.expect("ready");
         let file = sample.join("export.jsonl").display().to_string();
         program::run(["--endpoints", node.addr(), "import", &file]).await.expect_ok();
