@@ -308,6 +308,7 @@ fn a_job_is_completed_only_by_a_transaction_that_commits_and_only_once() {
         assert_eq!(rows(&client, "sent/").await?.iter().map(|row| text(&row.value)).collect::<Vec<_>>(), ["first"]);
         let dead = mail.dead_letters(9).await?;
         assert!(dead.len() == 2 && dead[1].error.contains("then returned a batch"), "{dead:?}");
+        assert!(!mail.retry("key", dead[1].job.number).await?, "its transaction must not run again");
         assert_invalid(client.transact(async |tx| dead[0].job.complete_in(tx)).await, "is a dead letter");
         Ok(())
     });

@@ -34,7 +34,11 @@ async fn beside(work: impl Future<Output = Result<(), Error>>, test: impl Future
 fn a_dead_job_holds_back_its_successors_until_it_is_retried_cancelled_or_deleted() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
-        let mail = Queue::new(&client, "mail");
+        let is_told = Arc::new(AtomicBool::new(false));
+        let told = Arc::clone(&is_told);
+        let mail = Queue::new(&client, "mail").on_report(move |report| {
+            told.fetch_or(report.longest_wait > 9 * SECOND, Relaxed);
+        });
         push_all(&client, [("a", "bad"), ("b", "bad"), ("c", "bad"), ("a", "a"), ("b", "b"), ("c", "c")]).await?;
 
         let is_mended = Cell::new(false);
@@ -43,7 +47,8 @@ fn a_dead_job_holds_back_its_successors_until_it_is_retried_cancelled_or_deleted
             false => Ok(WriteBatch::new().append("sent/", job.body)),
         });
         let test = async {
-            sleep(15 * SECOND).await;
+            sleep(35 * SECOND).await;
+            assert!(is_told.load(Relaxed), "the jobs that are held back are reported");
             assert_eq!(counts(&mail).await?, [3, 0, 0, 3]);
             assert!(mail.stats().await?.oldest_due >= Some(15 * SECOND));
             let mut dead = mail.jobs(JobState::Dead, None, 2).await?;

@@ -1,4 +1,4 @@
-//! What an operator sees of a queue and can do to it. None of it needs a worker.
+//! What an operator sees of a queue and can do to it.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -7,7 +7,7 @@ use futures::{FutureExt as _, TryStreamExt as _};
 use kontiki_client::{ScanOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Row, Version};
 
-use super::job::Job;
+use super::job::{Job, RETURNED_TOO_LATE};
 use super::stored::{Keys, Place, Slot, State, Stored, is_scheduled};
 use super::{Queue, clock};
 
@@ -31,7 +31,8 @@ pub enum JobState {
 pub struct ListedJob {
     /// The key under which the job is stored now. Pass the last one of a page to [`Queue::jobs`] for the next page.
     pub key: Bytes,
-    /// The job. Its number is 0 if it is a delayed job of Kontiki 0.1.12 that no worker has adopted yet.
+    /// The job. Its number is 0 if it is a delayed job of Kontiki 0.1.12 that no worker has adopted yet. It cannot be
+    /// cancelled until then.
     pub job: Job,
     /// The job's state.
     pub state: JobState,
@@ -145,11 +146,12 @@ impl Queue {
     }
 
     /// Makes a failed job due now. A dead letter gets all its attempts again, and runs before the waiting jobs of its order key.
-    /// Returns `false` if the job is neither dead nor waiting for a retry.
+    /// Returns `false` if the job is neither dead nor waiting for a retry, or if `complete_in` has already completed it.
     pub async fn retry(&self, order_key: impl AsRef<[u8]>, number: u128) -> Result<bool, Error> {
         let retry = |keys: &Keys, mut stored: Stored, is_blocking: bool| {
             let due = State::Waiting { pause_ms: 0 };
             match stored.slot {
+                Slot::Dead { .. } if stored.error == RETURNED_TOO_LATE => None,
                 Slot::Dead { .. } => {
                     stored.job.failures = 0;
                     let place = if is_blocking { Place::started(number) } else { Place::pushed(number) };

@@ -18,7 +18,7 @@ pub struct WorkerReport {
     pub died: u64,
     /// The jobs that are running now.
     pub running: u64,
-    /// The longest time for which a job had been due when the worker started it, or had no slot for it.
+    /// The longest time for which a job had been due when the worker started it, had no slot for it, or found it held back.
     pub longest_wait: Duration,
 }
 

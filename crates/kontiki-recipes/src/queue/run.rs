@@ -6,6 +6,7 @@
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -16,14 +17,14 @@ use tokio::time::timeout;
 use super::context::Context;
 use super::crew::lease_lost;
 use super::io;
-use super::job::{Attempt, Job, JobError, JobFailure};
+use super::job::{Attempt, Job, JobError, JobFailure, RETURNED_TOO_LATE};
 use super::plan::Started;
 use super::stored::Stored;
 use crate::calls::retry_transient;
 use crate::panics;
 
-const RETURNED_TOO_LATE: &str = "the job was completed by `complete_in`, and then returned a batch, which was not applied; \
-    pass such a batch to `tx.also`, and cancel this dead letter, because a retry would repeat the transaction";
+/// A batch that cannot be written for this long fails its attempt, for example because one of its partitions stays down.
+const COMPLETE_WITHIN: Duration = Duration::from_secs(60);
 
 /// Runs a job whose start is recorded, and stores the result. Returns its order key.
 pub(super) async fn run(
@@ -66,17 +67,18 @@ async fn settle(
 
     let failure = match result {
         Err(failure) => failure,
-        Ok(batch) => match complete(context, &stored, completion, batch).await {
-            Ok(()) => {
+        Ok(batch) => match timeout(COMPLETE_WITHIN, complete(context, &stored, completion, batch)).await {
+            Ok(Ok(())) => {
                 context.reporter.completed();
                 return Ok(());
             }
-            Err(refusal) => JobFailure::plain(refusal.to_string()),
+            Ok(Err(refusal)) => JobFailure::plain(refusal.to_string()),
+            Err(_) => JobFailure::plain(format!("the batch of the job could not be written within {COMPLETE_WITHIN:?}")),
         },
     };
 
     let (batch, failed) = context.policy.fail(context.keys, Stored { losses: 0, ..stored.clone() }, failure);
-    match io::write(context.client, context.guarded(batch)).await {
+    match io::write_when_room(context.client, context.guarded(batch)).await {
         Ok(version) => context.clock.observe(version),
         Err(refusal) if refusal.error.kind() != ErrorKind::ConditionFailed => return Err(refusal.error),
         Err(_) if is_still_running(context, &stored).await? => return Err(lease_lost("the result of a job was refused")),
@@ -90,8 +92,8 @@ async fn settle(
 
 async fn complete(context: &Context<'_>, stored: &Stored, completion: WriteBatch, batch: WriteBatch) -> Result<(), Error> {
     // The application's batches are never combined, because the conditions of one would not see the writes of another.
-    if batch == WriteBatch::new() {
-        return retry_transient(|| context.completions.write(completion.clone(), 2 * stored.key.len())).await.map(drop);
+    if batch == WriteBatch::new() && context.completions.write(completion.clone(), 2 * stored.key.len()).await.is_ok() {
+        return Ok(());
     }
     io::write(context.client, context.guarded(completion.and(batch))).await.map(drop).map_err(|refusal| refusal.error)
 }
@@ -108,7 +110,7 @@ async fn keep_as_evidence(context: &Context<'_>, stored: Stored) -> Result<(), E
     let value = Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() }.dead_value();
     // If the row exists, the attempt was taken from this worker, and the transaction has not committed.
     let letter = WriteBatch::new().if_absent(stored.key).put(context.keys.dead_letter(number), value);
-    match io::write(context.client, letter).await {
+    match io::write_when_room(context.client, letter).await {
         Ok(_) => context.reporter.failed(number, RETURNED_TOO_LATE, true),
         Err(refusal) if refusal.error.kind() == ErrorKind::ConditionFailed => {}
         Err(refusal) => return Err(refusal.error),

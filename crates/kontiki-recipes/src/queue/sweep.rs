@@ -1,5 +1,8 @@
 //! Slowly walks over the filed jobs, and repairs what a change by hand or a partial import has left: an order key without a hint, or
-//! one that is held back by a dead letter that is gone.
+//! one that is held back by a dead letter that is gone. It also reports the waits of jobs that no step looks at, because others are
+//! ahead of them.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::{ScanOptions, WriteBatch};
@@ -25,7 +28,10 @@ pub(super) async fn sweep(context: &Context<'_>, from: Bytes) -> Result<Bytes, E
             continue;
         };
         next = match slot {
-            Slot::Filed { order_key, .. } => {
+            Slot::Filed { order_key, place } => {
+                if place.due_ms > 0 {
+                    context.reporter.waited(Duration::from_millis(context.clock.now_ms().saturating_sub(place.due_ms)));
+                }
                 if firsts.last().is_none_or(|first| first.job.order_key != order_key) {
                     firsts.push(Stored::read(keys, row)?);
                 }

@@ -14,7 +14,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use kontiki_client::{Client, Watch, WatchOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 
 use super::adopter::{self, Takeover};
 use super::context::Context;
@@ -95,7 +95,8 @@ impl Worker<'_> {
         membership.may_have_jobs = has_dropped_steps || !runs.is_empty();
         drop(runs);
         report(context, 0);
-        membership.leave().await;
+        // In an outage, the lease expires instead.
+        timeout(self.policy.ttl, membership.leave()).await.ok();
         Ok(())
     }
 }
