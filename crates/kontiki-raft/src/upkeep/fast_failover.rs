@@ -163,6 +163,7 @@ mod tests {
         let leader = cluster.leader().await;
         let term = leader.status().term;
         let mistaken = cluster.running().find(|group| group.replica() != leader.replica()).expect("two others");
+        eventually("it follows", async || mistaken.leader() == Some(leader.node())).await;
         let patience = crate::RaftOptions::default();
         assert!(mistaken.elections().refuses_to_elect(&patience).is_none(), "openraft keeps the lease");
         cluster.groups(cluster.place_of(&mistaken)).succeed(leader.node());
