@@ -82,6 +82,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "mirror",
             "lease_guard",
             "unknown_fields",
+            "schema_error",
             "panics",
             "calls",
         ],
