@@ -26,7 +26,11 @@ pub const REBOUND: &str = "without TLS, a browser may read this only at an IP ad
 /// Returns whether a request without TLS may come from a page that has pointed its own host name at this server (DNS rebinding). Such
 /// a GET names no origin. Only `Accept-Language` tells it from a program's: browsers always send it, and a page cannot remove it.
 pub fn may_be_rebound<'r>(header: impl Fn(&'static str) -> Option<&'r [u8]>) -> bool {
-    let Some(authority) = header("host").filter(|_| header("accept-language").is_some()) else { return false };
+    header("accept-language").is_some() && header("host").is_some_and(is_rebindable)
+}
+
+/// Returns whether the host in a `Host` header is a name that a stranger could point at this server.
+pub fn is_rebindable(authority: &[u8]) -> bool {
     let authority = String::from_utf8_lossy(authority);
     let host = authority.split(':').next().unwrap_or_default();
     !(host.starts_with('[') || host.eq_ignore_ascii_case("localhost") || host.parse::<std::net::Ipv4Addr>().is_ok())

@@ -149,8 +149,8 @@ async fn generated_requests_are_answered_as_by_etcd() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn by_default_no_web_page_may_call_even_under_its_own_host_name() {
-    let http: &str = kontiki_tests::ports::free_addr().leak();
-    let fronts = Fronts::start(1, &[("--http", http)]).await;
+    let fronts = Fronts::start(1, &[]).await;
+    let http = fronts.cluster.nodes()[0].http_addr();
     let etcd = &fronts.at[0].addr;
     let status = async |addr: &str, method: &str, path: &str, headers: Value| {
         let case = json!({"method": method, "path": path, "headers": headers, "body": r#"{"key":"YQ=="}"#});
@@ -161,6 +161,9 @@ async fn by_default_no_web_page_may_call_even_under_its_own_host_name() {
         assert_eq!(status(etcd, "POST", "/v3/kv/put", simple).await, 403);
         let socket = json!({"origin": origin, "connection": "upgrade", "upgrade": "websocket"});
         assert_eq!(status(etcd, "GET", "/v3/watch", socket).await, 403);
+    }
+    for (origin, expected) in [(format!("http://{etcd}"), 200), ("http://127.0.0.1:1".to_owned(), 403)] {
+        assert_eq!(status(etcd, "POST", "/v3/kv/put", json!({"origin": origin})).await, expected, "{origin}");
     }
     for addr in [etcd.as_str(), http] {
         assert_eq!(status(addr, "GET", "/metrics", json!({"host": "page.example", "accept-language": "en"})).await, 403);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::header::ORIGIN;
+use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use kontiki_types::{CallError, browser};
 use tonic::Status;
@@ -53,7 +53,7 @@ impl Connection {
         caller.check_certificate(target != Target::Page).map_err(|why| (StatusCode::FORBIDDEN, why))?;
         let (status, why) = if caller.is_monitoring_only() && (target != Target::Page || request.uri().path() == "/version") {
             (StatusCode::NOT_FOUND, "this address serves only metrics and health checks; call an address of --etcd")
-        } else if is_from_foreign_page(request.headers(), &host.tuning().origins) {
+        } else if is_from_foreign_page(request.headers(), &host.tuning().origins, caller.has_certificate()) {
             (StatusCode::FORBIDDEN, "the origin of this web page is not listed in --etcd-cors")
         } else if request.uri().path() == "/metrics" && may_be_rebound(request, &host.tuning().origins) {
             (StatusCode::FORBIDDEN, browser::REBOUND)
@@ -75,10 +75,13 @@ fn is_other_origin<B>(request: &Request<B>) -> bool {
 }
 
 /// Returns whether the request comes from a web page whose origin is not among the allowed ones. Browsers name the origin of every
-/// POST and WebSocket, and the gateway answers nothing else. This port serves no page, so an origin that equals its own address is
-/// foreign too: it results from DNS rebinding.
-fn is_from_foreign_page(headers: &HeaderMap, allowed: &[String]) -> bool {
-    headers.get(ORIGIN).is_some_and(|origin| !is_listed(origin.as_bytes(), allowed))
+/// POST and WebSocket, and the gateway answers nothing else. WebSocket libraries name the port's own address, which is accepted
+/// unless it may result from DNS rebinding.
+fn is_from_foreign_page(headers: &HeaderMap, allowed: &[String], has_certificate: bool) -> bool {
+    let Some(origin) = headers.get(ORIGIN).map(HeaderValue::as_bytes) else { return false };
+    let page = origin.strip_prefix(b"http://").or_else(|| origin.strip_prefix(b"https://"));
+    let own = headers.get(HOST).map(HeaderValue::as_bytes).filter(|own| has_certificate || !browser::is_rebindable(own));
+    !is_listed(origin, allowed) && !page.zip(own).is_some_and(|(page, own)| page.eq_ignore_ascii_case(own))
 }
 
 fn may_be_rebound<B>(request: &Request<B>, allowed: &[String]) -> bool {
