@@ -57,10 +57,15 @@ async fn timed_keys(case: &Case) {
 
     let long = |name| (Bytes::from(case.key(name)), Lifetime::Timed { ttl_ms: 600_000 });
     assert_eq!(case.lifetimes(first).await, ["a/kept", "k/later", "q/ends"].map(long));
-    // `q/ends` has expired since. The deadline of `a/kept` has given way to that of a shorter TTL, which must not count.
-    let left = case.client.lifetimes(case.prefix, case.key("~"), first).await.expect("lifetimes");
-    assert!(left[0].left_ms.is_none() && left[1].left_ms > Some(500_000) && left[2].left_ms == Some(0), "{left:?}");
     assert_eq!(case.lifetimes(case.client.snapshot_version().await.expect("a version")).await, [long("k/later")]);
+
+    // A plain put leaves the deadline of `a/kept` readable, and `q/ends` has expired. A later, shorter TTL must not count.
+    let left = || case.client.lifetimes(case.prefix, case.key("~"), first);
+    let rows = left().await.expect("lifetimes");
+    let is_running = |left_ms: Option<u64>| left_ms.is_some_and(|ms| (500_000..600_000).contains(&ms));
+    assert!(is_running(rows[0].left_ms) && is_running(rows[1].left_ms) && rows[2].left_ms == Some(0), "{rows:?}");
+    case.write(timed(LONG / 2, "a/kept")).await;
+    assert_eq!(left().await.expect("lifetimes")[0].left_ms, None);
 }
 
 /// Revoking a lease deletes its keys in all partitions, except those that were overwritten without the lease.
