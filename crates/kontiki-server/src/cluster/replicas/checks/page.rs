@@ -31,7 +31,13 @@ pub(crate) async fn read(this: &ThisNode, request: PageRequest) -> Result<PageRe
     let held = this.replicas.groups().zip(this.replicas.get(partition).filter(|group| group.replica() == request.replica));
     let missing = || CallError::unavailable(format!("replica {} of {partition} is not open on {node}", request.replica));
     let (groups, group) = held.ok_or_else(missing)?;
-    if request.stops {
+    if request.stops && !group.has_diverged() {
+        // A split may have taken the keys that differ to another replica, and left this one sound.
+        let view = group.check_view(request.begun).await?;
+        let read = move || Machine::export(view, partition).map(|export| export.map(|one| one.header().descriptor.epoch.bounds));
+        if groups.read_blocking(read).await?? != Some(group.descriptor().epoch.bounds) {
+            return Err(CallError::unavailable(format!("{partition} was split or merged during the check")));
+        }
         groups.stop_diverged(&group, "a check has found that its data differs");
     }
 
