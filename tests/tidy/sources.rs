@@ -39,6 +39,7 @@ const SEAMS: &[&str] = &[
     "crates/kontiki-backup/src/target/resumable.rs", // locks and clears the directory of a backup
     "crates/kontiki-cli/",
     "crates/kontiki-client/src/dial.rs",
+    "crates/kontiki-client/src/dial/lookup.rs",
     "crates/kontiki-client/src/options.rs", // draws the seed of a client that was given none
     "crates/kontiki-console/src/pages/slow.rs", // reads the wall clock to display ages
     "crates/kontiki-proto/tests/generated.rs",
