@@ -227,6 +227,23 @@ fn all_ends_of_a_query_select_the_same_rows() {
 }
 
 #[test]
+fn a_damaged_row_with_several_entries_counts_once() {
+    on_one_node(|client| async move {
+        let trips = Table::<u64, Vec<u64>>::new(&client, "trips")?.version(1);
+        let by_day = trips.multi_index("day", Vec::clone)?;
+        for (id, days) in [(1, vec![1, 2, 3]), (2, vec![4]), (3, vec![5])] {
+            trips.put(&id, &days).await?;
+        }
+        client.put(trips.stored_key(&1), "damaged").await?;
+
+        assert_eq!(by_day.range(..).count().await?, 3);
+        assert_undecodable(by_day.range(..).limit(2).delete().await, "the row 1 of");
+        assert_eq!(keys(trips.range(2..)).await?, [3]);
+        Ok(())
+    });
+}
+
+#[test]
 fn a_cursor_outlives_its_row_and_fits_only_its_query() {
     on_one_node(|client| async move {
         let Sessions { table, by_deadline, .. } = sessions(&client)?;

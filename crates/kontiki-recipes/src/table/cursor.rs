@@ -14,6 +14,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::layout::Span;
 
+/// The first element of an encoded cursor.
+const FORMAT: u8 = 1;
+
 /// The position after a [`Page`](crate::Page). It prints, parses and serializes as text that needs no escaping in a URL.
 ///
 /// It never expires, and works in any process, but only with a query of the same range and direction. It is not encrypted: it
@@ -54,7 +57,7 @@ impl Cursor {
     fn decode(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (content, sum) = bytes.split_last_chunk()?;
-        let (query, rows, position) = Key::decode(content).ok()?;
+        let (FORMAT, query, rows, position) = Key::decode::<(u8, u32, u64, Bytes)>(content).ok()? else { return None };
         (crc32fast::hash(content) == u32::from_le_bytes(*sum)).then_some(Self { query, rows, position })
     }
 }
@@ -65,7 +68,7 @@ fn checksum(query: &Span) -> u32 {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let content = Key::tuple((self.query, self.rows, &self.position));
+        let content = Key::tuple((FORMAT, self.query, self.rows, &self.position));
         let sum = crc32fast::hash(content.as_ref()).to_le_bytes();
         f.write_str(&URL_SAFE_NO_PAD.encode([content.as_ref(), &sum[..]].concat()))
     }

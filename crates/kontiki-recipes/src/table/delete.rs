@@ -33,8 +33,8 @@ struct Deletion<'a> {
     selection: Span,
     batch_rows: usize,
     deleted: u64,
-    /// The number of rows that were kept because they do not decode. They count towards the limit, as they do in a stream.
-    kept: u64,
+    /// The keys of the rows that were kept because they do not decode. They count towards the limit, as they do in a stream.
+    kept: BTreeSet<Vec<u8>>,
     /// The error for the first row that was kept because its indexed value is unknown.
     undecodable: Mutex<Option<Error>>,
 }
@@ -43,7 +43,9 @@ impl RawTable {
     /// Deletes the rows in `selection`, or those that its index entries point to. Returns their number.
     pub(super) fn delete_all<'a>(&'a self, index: Option<&'a RawIndex>, selection: Span) -> BoxFuture<'a, Result<u64, Error>> {
         let undecodable = Mutex::new(None);
-        Deletion { table: self, index, selection, batch_rows: BATCH_ROWS_MAX, deleted: 0, kept: 0, undecodable }.run().boxed()
+        Deletion { table: self, index, selection, batch_rows: BATCH_ROWS_MAX, deleted: 0, kept: BTreeSet::new(), undecodable }
+            .run()
+            .boxed()
     }
 }
 
@@ -78,7 +80,7 @@ impl Deletion<'_> {
 
     /// Returns the number of rows that the query's limit still allows.
     fn wanted(&self) -> u64 {
-        self.selection.limit - self.deleted - self.kept
+        self.selection.limit - self.deleted - self.kept.len() as u64
     }
 
     async fn scan(&self, span: &Span, limit: u64) -> Result<Vec<Row>, Error> {
@@ -104,7 +106,7 @@ impl Deletion<'_> {
             match self.delete_batch(batch).await {
                 Ok((deleted, kept)) => {
                     self.deleted += deleted;
-                    self.kept += kept;
+                    self.kept.extend(kept);
                     self.batch_rows = (self.batch_rows + self.batch_rows.div_ceil(2)).min(BATCH_ROWS_MAX);
                     keys = rest;
                 }
@@ -117,10 +119,10 @@ impl Deletion<'_> {
         Ok(())
     }
 
-    /// Deletes rows atomically, and returns the numbers of deleted and of undecodable rows. A conflict of several rows is returned
+    /// Deletes rows atomically, and returns their number and the keys of undecodable ones. A conflict of several rows is returned
     /// instead of retried, so that the next batch can be smaller.
-    async fn delete_batch(&self, keys: &[Found]) -> Result<(u64, u64), Error> {
-        let Some(version) = self.table.version()? else { return Ok((self.delete_blindly(keys).await?, 0)) };
+    async fn delete_batch(&self, keys: &[Found]) -> Result<(u64, Vec<Vec<u8>>), Error> {
+        let Some(version) = self.table.version()? else { return Ok((self.delete_blindly(keys).await?, Vec::new())) };
 
         let first_run = Mutex::new(Some(()));
         let deleted = self.table.client.transact(async |tx| {
@@ -139,14 +141,14 @@ impl Deletion<'_> {
         Ok(results.iter().filter(|result| **result == OpResult::Deleted { existed: true }).count() as u64)
     }
 
-    async fn delete_in(&self, tx: &mut Transaction, version: u32, found: &[Found]) -> Result<(u64, u64), Error> {
+    async fn delete_in(&self, tx: &mut Transaction, version: u32, found: &[Found]) -> Result<(u64, Vec<Vec<u8>>), Error> {
         let table = self.table;
         let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
         let rows = tx.batch_get([&keys[..], std::slice::from_ref(&table.schema_key)].concat()).await?;
         table.admit(tx, version).await?;
 
         let mut doomed = BTreeSet::new();
-        let mut kept = 0;
+        let mut kept = Vec::new();
         let mut edits = Vec::new();
         for (found, row) in found.iter().zip(rows) {
             let Some(row) = row else { continue };
@@ -158,7 +160,7 @@ impl Deletion<'_> {
                 Ok(false) => {}
                 Err(error) => {
                     self.undecodable.lock().get_or_insert(error);
-                    kept += 1;
+                    kept.push(row.key.to_vec());
                 }
             }
         }

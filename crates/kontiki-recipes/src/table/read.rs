@@ -1,6 +1,6 @@
 //! Reads rows as bytes, directly or through an index, from a snapshot or inside a transaction.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -89,30 +89,45 @@ struct Lookup {
     /// The number of index entries skipped so far. Each scan fetches this many extra entries, so that a query with a small
     /// limit does not step over them one at a time.
     skipped: u64,
+    /// The keys of the rows whose indexed values are unknown, so that each is returned only once.
+    undecodable: BTreeSet<Vec<u8>>,
 }
 
 impl Lookup {
     fn new(table: Arc<RawTable>, index: Arc<RawIndex>, selection: Span) -> Self {
-        Self { table, index, span: selection.clone(), selection, rows: Fetcher::new(VecDeque::new()), skipped: 0 }
+        Self {
+            table,
+            index,
+            span: selection.clone(),
+            selection,
+            rows: Fetcher::new(VecDeque::new()),
+            skipped: 0,
+            undecodable: BTreeSet::new(),
+        }
     }
 
     /// Returns a row with the key of its entry.
     async fn next(&mut self, source: &mut Source<'_>) -> Result<Option<(Bytes, Row)>, Error> {
         while self.span.limit > 0 {
             match self.rows.next(source).await? {
-                // A row that does not decode is returned, so that the caller reports it.
-                Some((entry, Some(row)))
-                    if self.table.is_found_at(&self.index, &self.selection, &row, &entry).unwrap_or(true) =>
-                {
-                    self.span.limit -= 1;
-                    return Ok(Some((entry, row)));
-                }
-                Some(_) => self.skipped += 1,
+                Some((entry, row)) => match row.filter(|row| self.is_found(row, &entry)) {
+                    Some(row) => {
+                        self.span.limit -= 1;
+                        return Ok(Some((entry, row)));
+                    }
+                    None => self.skipped += 1,
+                },
                 None if self.span.is_empty() => break,
                 None => self.scan(source).await?,
             }
         }
         Ok(None)
+    }
+
+    /// A row that does not decode is found too, so that the caller reports it.
+    fn is_found(&mut self, row: &Row, entry_key: &Bytes) -> bool {
+        let is_found = self.table.is_found_at(&self.index, &self.selection, row, entry_key);
+        is_found.unwrap_or_else(|_| self.undecodable.insert(row.key.to_vec()))
     }
 
     async fn collect<T>(mut self, source: &mut Source<'_>, item: fn(Bytes, Row) -> T) -> Result<Vec<T>, Error> {
