@@ -90,7 +90,7 @@ fn merge(stored: &[u8], known: &[u8], new: &[u8], recode: Recode, nulls: Nulls) 
 
     match (recode(&merged.text), recode(new)) {
         (Ok(read), Ok(given)) if read == given || text::unordered(&read) == text::unordered(&given) => Ok(Some(merged.text)),
-        _ => Err(path),
+        _ => Err(merged.shortened.unwrap_or(path)),
     }
 }
 

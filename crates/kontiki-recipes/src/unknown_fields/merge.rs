@@ -23,11 +23,14 @@ pub(super) struct Merge<'a> {
     pub(super) doubts: Vec<(usize, String)>,
     /// The path of unknown content in a value that the program has removed.
     pub(super) dropped: Option<String>,
+    /// The path of unknown content in a list that has lost elements, where a wrong pairing would fail the verification.
+    pub(super) shortened: Option<String>,
 }
 
 impl<'a> Merge<'a> {
     pub(super) fn run(stored: &'a [u8], known: &'a [u8], new: &'a [u8], nulls: Nulls, is_probe: bool) -> Result<Self, String> {
-        let mut merge = Self { nulls, is_probe, names: Vec::new(), text: Vec::new(), doubts: Vec::new(), dropped: None };
+        let mut merge =
+            Self { nulls, is_probe, names: Vec::new(), text: Vec::new(), doubts: Vec::new(), dropped: None, shortened: None };
         merge.value(stored, known, new)?;
 
         // The offsets of doubts are compared with columns.
@@ -148,6 +151,10 @@ impl<'a> Merge<'a> {
         }
 
         let removed: Vec<_> = twins.into_values().flat_map(|(_, unused)| unused).collect();
+        if !removed.is_empty() {
+            self.shortened = Some(path);
+        }
+
         let lost = Tally::of_all(removed.iter().map(|pair| pair[0]), removed.iter().map(|pair| pair[1]), self.nulls);
         match lost.surplus_below(&self.names) {
             Some(path) if has_other => return Err(path),

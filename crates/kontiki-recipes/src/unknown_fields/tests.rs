@@ -116,7 +116,7 @@ fn a_refusal_names_what_would_be_lost() {
         {"list":[{"n":1,"x":1}]}                  {"list":[{"n":2}]}          .list.x
         {"list":[{"x":1},{"x":2}]}                {"list":[{}]}               .list.x
         {"set":[{"x":1},{"x":2}]}                 {"set":[{},{"n":1}]}        .set
-        {"set":[{"n":2,"x":1},{"n":1}]}           {"set":[{"n":1}]}           .set.x
+        {"a":1,"set":[{"n":2,"x":1},{"n":1}]}     {"set":[{"n":1}]}           .set.x
         {"map":{"a":{"x":1}}}                     {"map":{"b":{}}}            .map.a.x
         {"list":[{"x":1}]}                        {"set":[{}]}                .list.x
         {"a":1,"internal":{"t":"A","a":1,"x":1}}  {"internal":{"t":"B","a":1}}        .internal.x
