@@ -385,10 +385,18 @@ impl Operator {
         self.client.write(batch).await?;
         self.wait(3 * SECOND).await?;
 
-        let before = self.calls().await?;
-        self.wait(12 * SECOND).await?;
-        let calls = self.calls().await? - before;
-        if calls > IDLE_CALLS_MAX { Err(format!("idle: the workers have made {calls} calls").into()) } else { Ok(()) }
+        // Filing the jobs across many partitions may last into the first period. A worker that polls does so in all of them.
+        let mut periods = Vec::new();
+        for _ in 0..3 {
+            let before = self.calls().await?;
+            self.wait(12 * SECOND).await?;
+            let calls = self.calls().await? - before;
+            if calls <= IDLE_CALLS_MAX {
+                return Ok(());
+            }
+            periods.push(calls);
+        }
+        Err(format!("idle: the workers have made {periods:?} calls").into())
     }
 
     async fn calls(&self) -> Outcome<f64> {
