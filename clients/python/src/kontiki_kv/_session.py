@@ -2,7 +2,7 @@
 
 import os
 import threading
-from weakref import WeakValueDictionary
+import weakref
 
 from ._clock import monotonic
 from ._connection import OPEN_SESSION, WRITE, Connection, backoff
@@ -70,20 +70,29 @@ class Writer:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._session: _Session | None = None
-        self._followed: WeakValueDictionary[int, EarlyWrites] = WeakValueDictionary()
+        # A weak collection would run a callback, in which an exception such as `KeyboardInterrupt` is lost.
+        self._followed: set[weakref.ref[EarlyWrites]] = set()
+        self._prune_above = 0
 
     def follow(self, namespace_id: int) -> EarlyWrites:
         """Reports the writes that are sent from now on to the result, for as long as it is referenced."""
         early = EarlyWrites(namespace_id)
-        self._followed[id(early)] = early
+        self._followed.add(weakref.ref(early))
+        if len(self._followed) > self._prune_above:
+            self._prune_above = 2 * len(self._followers())
         return early
+
+    def _followers(self) -> list[weakref.ref[EarlyWrites]]:
+        """Returns the followers that are still referenced, and forgets the others."""
+        self._followed.difference_update([follower for follower in list(self._followed) if follower() is None])
+        return list(self._followed)
 
     async def write(self, request: kv_pb2.WriteRequest, deadline: float) -> kv_pb2.WriteResponse:
         connection, expiries = self._connection, 0
         for outside in (running := RUNNING.get()):
             outside.check_write(self, request)
         request.after_version = connection.highest_seen
-        followers = self._followed.valuerefs()
+        followers = self._followers() if self._followed else []
         while True:
             session = self._session
             if session is None or not (sequence := session.begin(request.request_id)):
