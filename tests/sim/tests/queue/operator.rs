@@ -385,25 +385,19 @@ impl Operator {
         self.client.write(batch).await?;
         self.wait(3 * SECOND).await?;
 
-        // Filing the jobs across many partitions may last into the first period. A worker that polls does so in all of them.
-        let mut periods = Vec::new();
-        for _ in 0..3 {
-            let before = self.calls().await?;
-            self.wait(12 * SECOND).await?;
-            let calls = self.calls().await? - before;
-            if calls <= IDLE_CALLS_MAX {
-                return Ok(());
-            }
-            periods.push(calls);
-        }
-        Err(format!("idle: the workers have made {periods:?} calls").into())
+        let before = self.calls().await?;
+        self.wait(12 * SECOND).await?;
+        let calls = self.calls().await? - before;
+        if calls > IDLE_CALLS_MAX { Err(format!("idle: the workers have made {calls} calls").into()) } else { Ok(()) }
     }
 
+    /// Counts the operations on all nodes, without their own comparisons of replicas.
     async fn calls(&self) -> Outcome<f64> {
         let mut calls = 0.0;
         for node in self.cluster.nodes() {
             let metrics = self.cluster.on(node, |node| async move { node.metrics() }).await?;
-            let counts = metrics.lines().filter(|line| line.starts_with("kontiki_operations_total{"));
+            let counts =
+                metrics.lines().filter(|line| line.starts_with("kontiki_operations_total{") && !line.contains("\"check\""));
             calls += counts.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>();
         }
         Ok(calls)
