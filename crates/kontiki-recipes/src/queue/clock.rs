@@ -43,7 +43,8 @@ impl Clock {
         readings.push((version, now));
 
         for middle in (1..readings.len() - 1).rev() {
-            let (before, after) = (readings[middle - 1].1, readings[middle + 1].1);
+            let before = readings[middle - 1].1;
+            let after = readings[middle + 1].1;
             if (after - before) * PRECISION <= now - after {
                 readings.remove(middle);
             }

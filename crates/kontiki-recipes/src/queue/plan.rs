@@ -1,7 +1,7 @@
 //! Decides one step in a lane: which jobs are filed, which start, and where the hints move. This module does no I/O.
 //!
 //! **Invariant:** an order key with filed jobs has a hint that is no later than its first job may start, unless that job is dead. The
-//! hint of a running job stays due. Whoever ends an attempt therefore changes only the job's row, and a later step does the rest.
+//! hint of a running job stays due. A worker that ends an attempt therefore changes only the job's row, and a later step moves the hint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -172,7 +172,8 @@ impl<'a> Merge<'a> {
 
 /// Returns the known content of an object that looks like an adjacently tagged enum whose variant has changed.
 fn changed_tag<'f, 'a>(known: &'f [Field<'a>], new: &[Field<'a>]) -> Option<&'f Field<'a>> {
-    let ([tag, content], [new_tag, new_content]) = (known, new) else { return None };
+    let [tag, content] = known else { return None };
+    let [new_tag, new_content] = new else { return None };
     let has_same_names = tag.name == new_tag.name && content.name == new_content.name;
     (has_same_names && text::kind(tag.value) == b'"' && tag.value != new_tag.value).then_some(content)
 }

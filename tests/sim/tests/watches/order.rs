@@ -183,7 +183,7 @@ fn the_resume_token_of_an_unordered_watch_resumes_in_order() {
         let half = news(&mut unordered).await?;
         client.put("b", "").await?;
 
-        // Start anew after each update, so that the tokens of the transition are used too.
+        // Restart the watch after each update, so that the resume tokens of the transition are used too.
         let mut seen = half.events;
         let mut mark = half.mark;
         assert_eq!(seen.len(), 1);
