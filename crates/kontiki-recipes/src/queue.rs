@@ -3,8 +3,9 @@
 //! the workers divide among themselves.
 //!
 //! ```text
-//!   push --> inbox --> filed by order key and due time --> started --> deleted with the job's batch
-//!              '-------- if nothing is ahead of it ----------^  '----> waiting for a retry, or dead
+//!   push --> inbox --- if nothing is ahead of it ---> running --> deleted with the job's batch
+//!              |                                       ^   |
+//!              '--> line of its order key, by due time-'   '--> back to the front of its line, for a retry or dead
 //! ```
 //!
 //! ```text
@@ -12,12 +13,10 @@
 //!   worker     a worker's main loop under one lease
 //!   adopter    takes over from the workers and delayed jobs of Kontiki 0.1.12
 //!   sweep      restores missing hints
+//!   lane       the reads and the write of each step in a lane
+//!   plan       what a step starts and files
 //!   run        one attempt at a job, and the write that ends it
-//!   lanes      which lane takes the next step
-//!   step       the reads and the write of one step in a lane
-//!   plan       what a step files and starts
-//!   crew       joining and leaving, and the assignment of lanes
-//!   context    what these parts share
+//!   context    what these parts share, and joining and leaving
 //!   policy     settings, and what becomes of a failed job
 //!   report     logs and figures
 //!   clock      the cluster's time
@@ -32,15 +31,13 @@ mod adopter;
 mod clock;
 mod combiner;
 mod context;
-mod crew;
 mod io;
 mod job;
-mod lanes;
+mod lane;
 mod plan;
 mod policy;
 mod report;
 mod run;
-mod step;
 mod stored;
 mod sweep;
 mod worker;
@@ -54,17 +51,18 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::FusedFuture as _;
 use kontiki_client::{Client, WriteBatch};
+use kontiki_types::lease::append_slot;
 use kontiki_types::{Error, ErrorKind, Reject, key, limits};
 use tokio::time::timeout;
 
 pub use self::admin::{DeadLetter, JobState, ListedJob, QueueStats};
 use self::combiner::Combiner;
-pub use self::job::{Job, JobError, JobFailure};
+pub use self::job::{Job, JobError};
+pub use self::policy::JobFailure;
 use self::policy::Policy;
 use self::report::Reporter;
 pub use self::report::WorkerReport;
-use self::stored::{Keys, Schedule, lane_of, number_of};
-use self::worker::Worker;
+use self::stored::{Keys, PUSHED, SCHEDULED, Schedule, lane_of, number_of};
 use crate::calls::RETRY_AFTER;
 
 /// A durable job queue. Each job ends exactly once: completed, dead or cancelled. Jobs that were pushed with the same order key (a
@@ -99,66 +97,16 @@ impl fmt::Debug for Queue {
     }
 }
 
-/// The handle and its settings. They apply to the workers that it starts, so give all workers of a queue the same.
 impl Queue {
     /// Creates a handle for the named queue, whose keys are stored under `NAME/.queue/`. The name must be 1 to 1024 bytes
     /// long and must not contain `/.queue`. Concurrent pushes through a handle and its clones share writes.
     pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
-        let pushes = Arc::new(Combiner::new(client, WriteBatch::new()));
-        Self { client: client.clone(), name: Bytes::copy_from_slice(name.as_ref()), policy: Policy::default(), pushes }
-    }
-
-    /// Sets how long an unresponsive worker keeps its jobs. The minimum is 500 ms, and the default is 10 s.
-    #[must_use]
-    pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.policy.ttl = ttl;
-        self
-    }
-
-    /// Sets the number of failures after which a job becomes a dead letter. The minimum is 1. The default is 85, which lasts for three
-    /// days with the default backoff.
-    #[must_use]
-    pub fn attempts(mut self, attempts: u32) -> Self {
-        self.policy.attempts = attempts;
-        self
-    }
-
-    /// Sets the pause after a job's first failure, which doubles with each further one up to `max`. The defaults are 1 s and 1 h. Up
-    /// to a tenth is added as jitter.
-    #[must_use]
-    pub fn backoff(mut self, first: Duration, max: Duration) -> Self {
-        (self.policy.backoff_first, self.policy.backoff_max) = (first, max);
-        self
-    }
-
-    /// Sets the time after which an attempt is cancelled, and fails. The default is 1 h, and `Duration::MAX` means no limit.
-    #[must_use]
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.policy.timeout = timeout;
-        self
-    }
-
-    /// Lets the successors of a job run when it becomes a dead letter. By default, they wait until it is retried or cancelled.
-    #[must_use]
-    pub fn skip_dead_jobs(mut self) -> Self {
-        self.policy.skips_dead = true;
-        self
-    }
-
-    /// Sets how long a due job may wait before its worker logs a warning. The default is 5 min.
-    #[must_use]
-    pub fn late_after(mut self, wait: Duration) -> Self {
-        self.policy.late_after = wait;
-        self
-    }
-
-    /// Has each worker pass its figures to a callback, every 10 s and at the end of [`Queue::work_until`]. The callback runs in the
-    /// worker's task, and must not block.
-    #[must_use]
-    #[doc(alias = "metrics")]
-    pub fn on_report(mut self, on_report: impl Fn(&WorkerReport) + Send + Sync + 'static) -> Self {
-        self.policy.on_report = Some(Arc::new(on_report));
-        self
+        Self {
+            client: client.clone(),
+            name: Bytes::copy_from_slice(name.as_ref()),
+            policy: Policy::default(),
+            pushes: Arc::default(),
+        }
     }
 
     fn keys(&self) -> Result<Keys, Error> {
@@ -209,14 +157,18 @@ impl Queue {
         self.batch(Some(at(time)), order_key.as_ref(), body.as_ref())
     }
 
+    fn inbox(&self, schedule: Option<Schedule>, order_key: &[u8]) -> Result<Bytes, Error> {
+        Ok(self.keys()?.in_lane(lane_of(order_key), if schedule.is_some() { SCHEDULED } else { PUSHED }, &[]))
+    }
+
     fn batch(&self, schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<WriteBatch, Error> {
-        let inbox = self.keys()?.inbox(lane_of(order_key), schedule.is_some());
-        Ok(WriteBatch::new().append(inbox, stored::new_value(schedule, order_key, body)?))
+        Ok(WriteBatch::new().append(self.inbox(schedule, order_key)?, stored::new_value(schedule, order_key, body)?))
     }
 
     async fn send(&self, schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<u128, Error> {
-        let size_bytes = self.name.len() + order_key.len() + body.len();
-        let (version, index) = self.pushes.write(self.batch(schedule, order_key, body)?, size_bytes).await?;
+        let slot = append_slot(&self.inbox(schedule, order_key)?);
+        let size_bytes = slot.len() + order_key.len() + body.len();
+        let (version, index) = self.pushes.write(&self.client, &slot, self.batch(schedule, order_key, body)?, size_bytes).await?;
         Ok(number_of(lane_of(order_key), schedule.is_some(), version, index))
     }
 }
@@ -266,20 +218,18 @@ impl Queue {
         concurrency: usize,
         run: impl AsyncFn(Job) -> Result<WriteBatch, JobError>,
     ) -> Result<(), Error> {
-        let keys = self.keys()?;
         self.policy.check(concurrency)?;
-        let reporter = Reporter::new(key::display(&self.name));
-        let worker = Worker { client: &self.client, keys, policy: &self.policy, reporter, concurrency };
+        let reporter = Reporter::new(key::display(&self.name), self.policy.late_after, self.policy.on_report.clone());
 
         let mut stop = pin!(stop.fuse());
-        while let Err(error) = worker.serve(&run, stop.as_mut(), grace).await {
+        while let Err(error) = worker::serve(self, &reporter, concurrency, &run, stop.as_mut(), grace).await {
             if !error.is_transient() && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version) {
                 return Err(error);
             }
             if stop.is_terminated() || timeout(RETRY_AFTER, stop.as_mut()).await.is_ok() {
                 break;
             }
-            tracing::warn!(queue = worker.reporter.queue, %error, "a worker of a queue restarts");
+            tracing::warn!(queue = reporter.queue, %error, "a worker of a queue restarts");
         }
         Ok(())
     }

@@ -177,6 +177,25 @@ fn paused_cancelled_and_deleted_jobs_do_not_start_and_others_start_at_once() {
 }
 
 #[test]
+fn a_large_queue_is_counted_in_part_and_listed() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        for _ in 0..12 {
+            push_all(&client, (0..4).map(|_| ("k", vec![0; 500_000]))).await?;
+        }
+        // This order key's lane is a later one.
+        let delayed = mail.push_after(600 * SECOND, "123456789", "").await?;
+
+        let stats = mail.stats().await?;
+        assert!(stats.is_partial && (32..48).contains(&stats.due) && stats.delayed == 1, "{stats:?}");
+        assert_eq!(mail.jobs(JobState::Delayed, None, 9).await?[0].job.number, delayed);
+        assert_eq!(mail.jobs(JobState::Due, None, 3).await?.len(), 3);
+        Ok(())
+    });
+}
+
+#[test]
 fn a_job_that_kills_its_worker_dies_alone() {
     static MUST_DIE: AtomicBool = AtomicBool::new(false);
     let builder = Cluster::builder().nodes(1).service(|node| async move {

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::time::{Duration, UNIX_EPOCH};
 
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, Error, ErrorKind, NamespaceChange, QuotaChange, WriteBatch};
-use kontiki_recipes::Queue;
+use kontiki::{Client, Error, ErrorKind, NamespaceChange, QuotaChange, ReadLevel, ScanOptions, WriteBatch};
+use kontiki_recipes::{JobState, Queue};
 use tokio::time::{sleep, timeout};
 
 use super::{SECOND, assert_invalid, rows, text, until_rows};
@@ -107,15 +107,54 @@ fn delays_and_backoffs_go_on_after_a_clock_was_far_ahead() {
     });
 }
 
+/// Adds a delayed job as Kontiki 0.1.12 pushes it.
+fn pushing(batch: WriteBatch, delay: Duration, job: u32) -> WriteBatch {
+    let prefix = format!("{DELAYED}{:011}/", delay.as_millis());
+    let timer = batch.append_for(delay, format!("{prefix}timer/"), "");
+    timer.append(format!("{prefix}waiting/"), format!("\x01\0\0\0\0\0\x03key\0\0{job}"))
+}
+
+#[test]
+fn an_overdue_job_of_the_previous_format_keeps_its_place() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        client.write([1, 9].into_iter().fold(WriteBatch::new(), |batch, job| pushing(batch, SECOND, job))).await?;
+        let cancelled = mail.jobs(JobState::Delayed, None, 2).await?.remove(1).job.number;
+        assert!(mail.cancel("key", cancelled).await?);
+
+        // An old worker moves a job that was due earlier to the inbox a little late, and stops.
+        sleep(3 * SECOND / 2).await;
+        mail.push("key", "0").await?;
+        sleep(SECOND).await;
+        mail.push_after(SECOND, "key", "2").await?;
+        sleep(5 * SECOND).await;
+        mail.push("key", "3").await?;
+        assert_eq!(work_until(&client, 4).await?, ["0", "1", "2", "3"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_job_does_not_wait_for_delayed_jobs_that_were_pushed_after_it() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        Queue::new(&client, "mail").push("key", "first").await?;
+        push_all(&client, (0..2000).map(|_| (DAY, String::new()))).await?;
+        assert_eq!(work_until(&client, 1).await?, ["first"]);
+
+        let done = rows(&client, "sent/").await?[0].version;
+        let mut unfiled = client.scan(ScanOptions::prefix("mail/.queue/jobs/").level(ReadLevel::Snapshot(done))).fetch().await?;
+        unfiled.retain(|row| row.key["mail/.queue/jobs/00".len()] == b'.');
+        assert!(unfiled.len() > 1000, "{}", unfiled.len());
+        Ok(())
+    });
+}
+
 #[test]
 fn delayed_jobs_of_the_previous_format_are_adopted_from_behind_a_split() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
-        let pushing = |batch: WriteBatch, delay: Duration, job: u32| {
-            let prefix = format!("{DELAYED}{:011}/", delay.as_millis());
-            let timer = batch.append_for(delay, format!("{prefix}timer/"), "");
-            timer.append(format!("{prefix}waiting/"), format!("\x01\0\0\0\0\0\x03key\0\0{job}"))
-        };
         let batch = (0..20).fold(WriteBatch::new(), |batch, job| pushing(batch, SECOND, job));
         client.write(pushing(batch, 366 * DAY, 20)).await?;
         sleep(3 * SECOND).await;

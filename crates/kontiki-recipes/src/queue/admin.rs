@@ -1,15 +1,24 @@
 //! What an operator sees of a queue and can do to it.
 
+use std::future::ready;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt as _};
 use kontiki_client::{ScanOptions, WriteBatch};
-use kontiki_types::{Error, ErrorKind, Row, Version};
+use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key, limits};
 
 use super::job::{Job, RETURNED_TOO_LATE};
-use super::stored::{Keys, Place, Slot, State, Stored, is_scheduled};
-use super::{Queue, clock};
+use super::stored::{
+    HINTS, Keys, LINES, NEVER, PUSHED, Place, RUNNING, SCHEDULED, SCHEDULED_BIT, Slot, Stored, foreign, lane_of, version_in,
+};
+use super::{Queue, adopter, clock, io};
+
+/// `stats` counts this many rows, or rows of this size. Of the other rows of each kind and lane, it counts only the first few.
+const COUNTED_ROWS_MAX: usize = 50_000;
+const COUNTED_BYTES_MAX: usize = 16 * 1024 * 1024;
+const SAMPLE_ROWS: u32 = 32;
+const SAMPLE_BYTES: u32 = 16 * 1024;
 
 /// The state of a job that has been neither completed nor cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -31,8 +40,7 @@ pub enum JobState {
 pub struct ListedJob {
     /// The key under which the job is stored now. Pass the last one of a page to [`Queue::jobs`] for the next page.
     pub key: Bytes,
-    /// The job. Its number is 0 if it is a delayed job of Kontiki 0.1.12 that no worker has adopted yet. It cannot be
-    /// cancelled until then.
+    /// The job.
     pub job: Job,
     /// The job's state.
     pub state: JobState,
@@ -70,48 +78,107 @@ pub struct QueueStats {
     pub oldest_due: Option<Duration>,
     /// Whether the queue is paused.
     pub is_paused: bool,
+    /// Whether the queue has more jobs than were counted. The other figures are then lower bounds.
+    pub is_partial: bool,
+}
+
+impl QueueStats {
+    fn count(&mut self, job: &ListedJob, now: Version) {
+        match job.state {
+            JobState::Due => {
+                self.due += 1;
+                self.oldest_due = self.oldest_due.max(Some(time_of(now).duration_since(job.at).unwrap_or_default()));
+            }
+            JobState::Delayed => self.delayed += 1,
+            JobState::Running => self.running += 1,
+            JobState::Dead => self.dead += 1,
+        }
+    }
+}
+
+/// Selects the jobs in all states, with their hints and timers, from a key on.
+fn from_key(keys: &Keys, from: Bytes) -> ScanOptions {
+    ScanOptions::range(from, key::prefix_end(&keys.below("jobs/")))
+}
+
+/// Returns the end of the section that has a key, and the states that the jobs of this section can have.
+fn section_of(keys: &Keys, key: &[u8]) -> (Bytes, &'static [JobState]) {
+    const WAITING: &[JobState] = &[JobState::Due, JobState::Delayed];
+    let mut sections: Vec<(Bytes, &[JobState])> =
+        vec![(keys.below("dead/"), &[JobState::Dead]), (keys.below("delayed/"), WAITING)];
+    if let Some((lane, _)) = keys.lane_at(key) {
+        let of_lane: [(&str, &[JobState]); 5] =
+            [(RUNNING, &[JobState::Running]), (LINES, WAITING), (HINTS, &[]), (SCHEDULED, WAITING), (PUSHED, &[JobState::Due])];
+        sections.extend(of_lane.map(|(section, states)| (keys.in_lane(lane, section, &[]), states)));
+    }
+    let section = sections.into_iter().find(|(prefix, _)| key.starts_with(prefix));
+    section.map_or_else(|| (key::successor(key), WAITING), |(prefix, states)| (key::prefix_end(&prefix), states))
+}
+
+/// Decodes a row. Returns its job and that job's state if it does not wait, or `None` for a hint or a timer.
+fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Option<JobState>)>, Error> {
+    if keys.lane_at(&row.key).is_some() {
+        return Ok(match keys.slot(&row.key)? {
+            Slot::Hint { .. } => None,
+            slot => Some((Stored::read(keys, row)?, matches!(slot, Slot::Running { .. }).then_some(JobState::Running))),
+        });
+    }
+    let Some(number) = row.key.strip_prefix(&keys.below("dead/")[..]) else {
+        return Ok(adopter::read(keys, row)?.map(|(stored, _)| (stored, None)));
+    };
+    let letter =
+        number.try_into().ok().and_then(|number| Stored::plain(row, Place::pushed(u128::from_be_bytes(number)), &row.value));
+    Ok(Some((letter.ok_or_else(|| foreign(&row.key))?, Some(JobState::Dead))))
 }
 
 /// Returns the job in a row, unless the row is a hint, a timer or the stand-in of a dead letter.
 fn listed(keys: &Keys, row: &Row, now: Version) -> Result<Option<ListedJob>, Error> {
-    if matches!(keys.slot(&row.key)?, Slot::Hint { .. } | Slot::OldTimer) {
-        return Ok(None);
-    }
-
-    let Stored { key, slot, job, error, state, due_ms, .. } = Stored::read(keys, row)?;
-    let state = match state {
-        State::Blocking => return Ok(None),
-        State::Running { .. } => JobState::Running,
-        State::Waiting { .. } if matches!(slot, Slot::Dead { .. }) => JobState::Dead,
-        State::Waiting { .. } if due_ms > now.max(row.version).ms() => JobState::Delayed,
-        State::Waiting { .. } => JobState::Due,
-    };
+    let Some((stored, state)) = read(keys, row)?.filter(|(stored, _)| stored.pause_ms != NEVER) else { return Ok(None) };
+    let due_ms = stored.due_ms();
+    let state = state.unwrap_or(if due_ms > now.max(row.version).ms() { JobState::Delayed } else { JobState::Due });
+    let Stored { key, job, error, .. } = stored;
     Ok(Some(ListedJob { key, job, state, at: time_of(Version::from_ms(due_ms)), error }))
+}
+
+fn is_filed_for_later(keys: &Keys, key: &[u8], now: Version) -> bool {
+    matches!(keys.slot(key), Ok(Slot::Filed { place, .. }) if place.due_ms > now.ms())
 }
 
 fn time_of(version: Version) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(version.ms())
 }
 
-/// Inspection and repair.
+/// A job that was looked for by its number.
+struct Found {
+    stored: Stored,
+    is_dead: bool,
+    /// Whether it is a dead letter that holds back its successors.
+    is_blocking: bool,
+}
+
+/// Inspection and repair. `stats` and the lists need only the permission to read the queue's keys.
 impl Queue {
-    /// Counts the jobs, at one version. This reads every job, so take frequent figures from [`Queue::on_report`] instead.
+    /// Counts the jobs. The figures are exact and of one version, unless the queue has more than about 50,000 rows or 16 MiB: see
+    /// [`QueueStats::is_partial`]. A delayed job has two rows. Take frequent figures from [`Queue::on_report`] instead.
     pub async fn stats(&self) -> Result<QueueStats, Error> {
         let keys = self.keys()?;
-        let now = clock::read(&self.client, &keys).boxed().await?;
+        let now = clock::read(&self.client, &keys.below("jobs/")).boxed().await?;
         let mut stats = QueueStats { is_paused: self.client.get(keys.paused()).boxed().await?.is_some(), ..Default::default() };
 
-        let mut rows = self.client.scan(keys.everything());
-        while let Some(row) = rows.try_next().await? {
-            let Some(job) = listed(&keys, &row, now)? else { continue };
-            match job.state {
-                JobState::Due => {
-                    stats.due += 1;
-                    stats.oldest_due = stats.oldest_due.max(Some(time_of(now).duration_since(job.at).unwrap_or_default()));
-                }
-                JobState::Delayed => stats.delayed += 1,
-                JobState::Running => stats.running += 1,
-                JobState::Dead => stats.dead += 1,
+        let (mut rows, mut size_bytes) = (0, 0);
+        let mut pages = self.client.scan_pages(from_key(&keys, keys.below("dead/")));
+        while let Some(page) = pages.try_next().await? {
+            for row in &page.rows {
+                listed(&keys, row, now)?.inspect(|job| stats.count(job, now));
+                size_bytes += row.value.len();
+            }
+            rows += page.rows.len();
+
+            // The oldest jobs of each lane come first in its inbox, so a sample of each section still shows who waits longest.
+            if let Some(last) = page.rows.last().filter(|_| rows >= COUNTED_ROWS_MAX || size_bytes >= COUNTED_BYTES_MAX) {
+                stats.is_partial = true;
+                let rest = from_key(&keys, section_of(&keys, &last.key).0);
+                pages = self.client.scan_pages(rest.page(SAMPLE_ROWS, SAMPLE_BYTES).not_resumable());
             }
         }
         Ok(stats)
@@ -122,20 +189,34 @@ impl Queue {
     pub async fn jobs(&self, state: JobState, after: Option<&[u8]>, limit: u64) -> Result<Vec<ListedJob>, Error> {
         let keys = self.keys()?;
         let (mut range, now) = match state {
-            JobState::Dead => (ScanOptions::prefix(keys.dead()).limit(limit), Version::ZERO),
-            _ => (keys.everything(), clock::read(&self.client, &keys).boxed().await?),
+            JobState::Dead => (ScanOptions::prefix(keys.below("dead/")), Version::ZERO),
+            _ => (from_key(&keys, keys.below("delayed/")), clock::read(&self.client, &keys.below("jobs/")).boxed().await?),
         };
         if let Some(after) = after {
             range = range.after(after);
         }
 
-        let mut rows = self.client.scan(range);
         let mut jobs = Vec::new();
-        while (jobs.len() as u64) < limit
-            && let Some(row) = rows.try_next().await?
-        {
-            jobs.extend(listed(&keys, &row, now)?.filter(|job| job.state == state));
+        let mut page_rows = SAMPLE_ROWS;
+        while (jobs.len() as u64) < limit {
+            let (rows, is_cut) = io::first_rows(&self.client, range.clone(), page_rows as usize).boxed().await?;
+            for row in &rows {
+                jobs.extend(listed(&keys, row, now)?.filter(|job| job.state == state));
+            }
+            let Some(last) = rows.last().filter(|_| is_cut) else { break };
+
+            let (end, states) = section_of(&keys, &last.key);
+            (range, page_rows) = if !states.contains(&state) {
+                (from_key(&keys, end), SAMPLE_ROWS)
+            } else if state == JobState::Due && is_filed_for_later(&keys, &last.key, now) {
+                let later = ScanOptions::range(last.key.clone(), end.clone()).keys_only();
+                let mut due = self.client.scan(later).try_filter(|row| ready(!is_filed_for_later(&keys, &row.key, now)));
+                (from_key(&keys, due.try_next().await?.map_or(end, |row| row.key)), page_rows)
+            } else {
+                (range.after(&last.key), (8 * page_rows).min(limits::SCAN_ROWS_MAX))
+            };
         }
+        jobs.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
         Ok(jobs)
     }
 
@@ -148,21 +229,14 @@ impl Queue {
     /// Makes a failed job due now. A dead letter gets all its attempts again, and runs before the waiting jobs of its order key.
     /// Returns `false` if the job is neither dead nor waiting for a retry, or if `complete_in` has already completed it.
     pub async fn retry(&self, order_key: impl AsRef<[u8]>, number: u128) -> Result<bool, Error> {
-        let retry = |keys: &Keys, mut stored: Stored, is_blocking: bool| {
-            let due = State::Waiting { pause_ms: 0 };
-            match stored.slot {
-                Slot::Dead { .. } if stored.error == RETURNED_TOO_LATE => None,
-                Slot::Dead { .. } => {
-                    stored.job.failures = 0;
-                    let place = if is_blocking { Place::started(number) } else { Place::pushed(number) };
-                    let filed = keys.filed(&stored.job.order_key, place);
-                    Some(stored.unchanged().delete(stored.key.clone()).put(filed, stored.filed_value(&due)))
-                }
-                _ if matches!(stored.state, State::Waiting { pause_ms: 1.. }) => {
-                    Some(stored.unchanged().put(stored.key.clone(), stored.filed_value(&due)))
-                }
-                _ => None,
+        let retry = |keys: &Keys, Found { mut stored, is_dead, is_blocking }| {
+            if is_dead && stored.error != RETURNED_TOO_LATE {
+                stored.job.failures = 0;
+                let place = if is_blocking { Place::started(number) } else { stored.place };
+                return Some(stored.removal().put(keys.filed(&stored.job.order_key, place), stored.filed_value(0)));
             }
+            let unchanged = WriteBatch::new().if_version(stored.key.clone(), stored.version);
+            (stored.pause_ms > 0).then(|| unchanged.put(stored.key.clone(), stored.filed_value(0)))
         };
         self.change(order_key.as_ref(), number, retry).boxed().await
     }
@@ -170,8 +244,8 @@ impl Queue {
     /// Removes a job or a dead letter, so that its successors can run. Returns `false` if there is no such job. An attempt that is
     /// already running goes on, but its batch and its `complete_in` are refused.
     pub async fn cancel(&self, order_key: impl AsRef<[u8]>, number: u128) -> Result<bool, Error> {
-        let cancel = |keys: &Keys, stored: Stored, is_blocking: bool| {
-            let batch = stored.unchanged().delete(stored.key.clone());
+        let cancel = |keys: &Keys, Found { stored, is_blocking, .. }| {
+            let batch = stored.removal();
             Some(if is_blocking { batch.delete(keys.filed(&stored.job.order_key, Place::started(number))) } else { batch })
         };
         self.change(order_key.as_ref(), number, cancel).boxed().await
@@ -192,12 +266,12 @@ impl Queue {
         &self,
         order_key: &[u8],
         number: u128,
-        change: impl Fn(&Keys, Stored, bool) -> Option<WriteBatch>,
+        change: impl Fn(&Keys, Found) -> Option<WriteBatch>,
     ) -> Result<bool, Error> {
         let keys = self.keys()?;
         loop {
-            let Some((stored, is_blocking)) = self.find(&keys, order_key, number).await? else { return Ok(false) };
-            let Some(batch) = change(&keys, stored, is_blocking) else { return Ok(false) };
+            let Some(found) = self.find(&keys, order_key, number).await? else { return Ok(false) };
+            let Some(batch) = change(&keys, found) else { return Ok(false) };
             match self.client.write(batch.put(keys.hint(0, order_key), "")).await {
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => {}
                 written => return written.map(|_| true),
@@ -205,33 +279,40 @@ impl Queue {
         }
     }
 
-    /// Looks for a job in the order in which workers move it. Also returns whether it is a dead letter that holds back successors.
-    async fn find(&self, keys: &Keys, order_key: &[u8], number: u128) -> Result<Option<(Stored, bool)>, Error> {
-        let started = keys.filed(order_key, Place::started(number));
-        let mut found = self.read(keys, keys.pushed(number)).await?;
-        if found.is_none() {
-            found = self.read(keys, keys.filed(order_key, Place::pushed(number))).await?;
-        }
-        if found.is_none() && is_scheduled(number) {
-            let mut rows = self.client.scan(ScanOptions::prefix(keys.line(order_key)).keys_only());
+    /// Looks for a job wherever it can be. Workers move jobs back and forth, so all reads are at one version.
+    async fn find(&self, keys: &Keys, order_key: &[u8], number: u128) -> Result<Option<Found>, Error> {
+        let lane = lane_of(order_key);
+        let is_scheduled = number & SCHEDULED_BIT != 0;
+        let (version, index) = (version_in(number), (number >> 8) as u16);
+        let inbox = match number >> adopter::DELAY_SHIFT {
+            0 => keys.in_lane(lane, if is_scheduled { SCHEDULED } else { PUSHED }, &[]),
+            delay_ms => adopter::waiting(keys, delay_ms),
+        };
+        let stand_in = keys.filed(order_key, Place::started(number));
+        let letter = keys.dead_letter(number);
+        let mut places =
+            vec![letter, stand_in, keys.filed(order_key, Place::pushed(number)), WriteBatch::appended(inbox, version, index)];
+        let mut any = self.client.scan(from_key(keys, keys.below("dead/")).keys_only().limit(1));
+        let Some((_, version)) = any.try_next().await?.zip(any.version()) else { return Ok(None) };
+        let level = ReadLevel::Snapshot(version);
+
+        // The key of a running job has its worker, and that of a scheduled one its due time.
+        let running = keys.in_lane(lane, RUNNING, &[&number.to_be_bytes()]);
+        for prefix in [Some(running), is_scheduled.then(|| keys.line(order_key))].into_iter().flatten() {
+            let mut rows = self.client.scan(ScanOptions::prefix(prefix).keys_only().level(level.clone()));
             while let Some(row) = rows.try_next().await? {
-                if matches!(keys.slot(&row.key)?, Slot::Filed { place, .. } if place.number == number) {
-                    found = self.read(keys, row.key).await?;
+                if !matches!(keys.slot(&row.key)?, Slot::Filed { place, .. } if place.number != number) {
+                    places.push(row.key);
                     break;
                 }
             }
         }
 
-        let mut is_blocking = false;
-        if found.as_ref().is_none_or(|found| found.state == State::Blocking) {
-            let rows = self.client.get_many([started, keys.dead_letter(number)]).await?;
-            is_blocking = rows.iter().all(Option::is_some);
-            found = rows.iter().flatten().next_back().map(|row| Stored::read(keys, row)).transpose()?;
-        }
-        Ok(found.filter(|found| found.job.order_key == order_key && found.job.number == number).map(|found| (found, is_blocking)))
-    }
-
-    async fn read(&self, keys: &Keys, key: Bytes) -> Result<Option<Stored>, Error> {
-        self.client.get(key).await?.map(|row| Stored::read(keys, &row)).transpose()
+        let rows = self.client.batch_get(places, level).await?;
+        let is_blocking = rows[0].is_some() && rows[1].is_some();
+        let Some(row) = rows.iter().flatten().next() else { return Ok(None) };
+        let found = read(keys, row)?.filter(|(stored, _)| stored.job.order_key == order_key && stored.job.number == number);
+        let found = found.filter(|(stored, _)| stored.pause_ms != NEVER);
+        Ok(found.map(|(stored, state)| Found { stored, is_dead: state == Some(JobState::Dead), is_blocking }))
     }
 }

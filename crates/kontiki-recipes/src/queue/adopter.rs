@@ -3,83 +3,106 @@
 //!
 //! An old worker does not see filed jobs, and would overtake them. So the old workers serve all lanes until the last of them has
 //! left. A new worker then takes their claims on the lanes for good, and one that returns gets no job.
+//!
+//! An adopted job keeps its due time, with one exception. Old workers move due jobs to the inbox a little late, where they look like
+//! later pushes. A job that they had not moved yet must stay behind those, so it counts as due when they may last have moved one.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kontiki_client::{Lease, ScanOptions, WatchOptions, WriteBatch};
-use kontiki_types::{Error, ErrorKind};
+use kontiki_client::{ScanOptions, WatchOptions, WriteBatch};
+use kontiki_types::{Error, ErrorKind, Row};
 use tokio::time::sleep;
 
 use super::context::Context;
 use super::io;
-use super::stored::{self, Keys, LANES, Schedule, Slot, Stored, lane_of};
-use crate::calls::RETRY_AFTER;
+use super::report::TICK;
+use super::stored::{Keys, LANES, Place, Stored, appended, foreign, lane_of, number_of};
+use crate::calls::retry_transient;
 use crate::mirror::{Rows, next_update};
 
 /// The holder that a claim names after the takeover.
 const TAKEN_OVER: &str = "taken over";
+/// A key that the takeover writes if old workers have served until then.
+const RELIEVED: &str = "crew/relieved";
+/// How late old workers are assumed to have moved due jobs, if they stopped before the first new worker began.
+const LAG_MS: u64 = 2000;
+const DELAY_DIGITS: usize = 11;
+/// The position of the delay in a job's number. Jobs with different delays may be in different partitions, and have equal versions.
+pub(super) const DELAY_SHIFT: u32 = 88;
 const PAGE_ROWS: u32 = 512;
-/// Each job may be in another partition, and a write may span 64.
-const WRITE_JOBS_MAX: usize = 48;
+/// Each job may be in other partitions, and a write may span 64.
+const WRITE_JOBS_MAX: usize = 30;
 const RESTART_AFTER: Duration = Duration::from_secs(1);
-
-/// How far a queue has been taken over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Takeover {
-    /// Old workers serve the queue.
-    Waits,
-    Ready,
-    Done,
-}
 
 fn claim(keys: &Keys, lane: usize) -> Bytes {
     keys.below(&format!("crew/lane/{lane:02}"))
 }
 
+/// How far a worker has got with the takeover.
+#[derive(Default)]
+pub(super) struct Takeover {
+    has_waited: bool,
+    has_adopted: bool,
+}
+
 impl Takeover {
-    pub(super) fn of(keys: &Keys, crew: &Rows) -> Self {
-        let holders: Vec<_> = (0..LANES).filter_map(|lane| crew.get(&claim(keys, lane))).map(|(holder, _)| holder).collect();
-        let workers = keys.below("crew/worker/");
-        if holders.iter().any(|holder| *holder != TAKEN_OVER) {
-            Self::Waits
-        } else if holders.len() == LANES {
-            Self::Done
-        } else if crew.keys().any(|key| key.starts_with(&workers)) {
-            Self::Waits
-        } else {
-            Self::Ready
+    /// Does what the rows below `crew/` call for. Returns whether the worker may serve. If not, the rows are going to change.
+    pub(super) async fn advance(&mut self, context: &Context<'_>, crew: &Rows) -> Result<bool, Error> {
+        let keys = &context.keys;
+        let (held, free): (Vec<_>, Vec<_>) = (0..LANES).map(|lane| claim(keys, lane)).partition(|claim| crew.contains_key(claim));
+        let old_workers = keys.below("crew/worker/");
+        if held.iter().any(|claim| crew[claim].0 != TAKEN_OVER)
+            || (!free.is_empty() && crew.keys().any(|key| key.starts_with(&old_workers)))
+        {
+            if !std::mem::replace(&mut self.has_waited, true) {
+                let queue = &context.reporter.queue;
+                tracing::warn!(queue, "a worker waits until the workers of Kontiki 0.1.12 and older have stopped");
+            }
+            return Ok(false);
+        }
+        if !free.is_empty() {
+            return self.claim_all(context, free).await.map(|()| false);
+        }
+
+        // No job may start while an older one is still to be adopted. In a full namespace, that must wait for room.
+        while !self.has_adopted {
+            match retry_transient(|| adopt_all(context)).await {
+                Err(error) if matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::Version) => {}
+                Err(error) if error.kind() != ErrorKind::QuotaExceeded => return Err(error),
+                _ => self.has_adopted = true,
+            }
+        }
+        Ok(true)
+    }
+
+    async fn claim_all(&self, context: &Context<'_>, mut free: Vec<Bytes>) -> Result<(), Error> {
+        let are_free = free.iter().cloned().fold(WriteBatch::new(), WriteBatch::if_absent);
+        free.extend(self.has_waited.then(|| context.keys.below(RELIEVED)));
+        let for_good = free.iter().fold(are_free.clone(), |batch, claim| batch.put(claim.clone(), TAKEN_OVER));
+
+        let mut written = io::write(context.client, for_good).await;
+        if written.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded) {
+            // A full namespace accepts only leased claims.
+            let leased = free.into_iter().fold(are_free, |batch, claim| batch.put_with(&context.lease, claim, TAKEN_OVER));
+            written = io::write(context.client, leased).await;
+        }
+        match written {
+            Err(error) if !error.is_transient() && error.kind() != ErrorKind::ConditionFailed => Err(error),
+            _ => Ok(()),
         }
     }
 }
 
-/// Claims the lanes that are free in `crew`. The worker learns the outcome from its watch.
-pub(super) async fn take_over(context: &Context<'_>, lease: Lease, crew: Rows) -> Result<(), Error> {
-    let free: Vec<_> = (0..LANES).map(|lane| claim(context.keys, lane)).filter(|claim| !crew.contains_key(claim)).collect();
-    let are_free = free.iter().cloned().fold(WriteBatch::new(), WriteBatch::if_absent);
-    let for_good = free.iter().fold(are_free.clone(), |batch, claim| batch.put(claim.clone(), TAKEN_OVER));
-
-    let mut written = context.client.write(for_good).await;
-    if written.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded) {
-        // A full namespace accepts only leased claims.
-        let leased = free.into_iter().fold(are_free, |batch, claim| batch.put_with(&lease, claim, TAKEN_OVER));
-        written = context.client.write(leased).await;
-    }
-    match written {
-        Err(error) if !error.is_transient() && error.kind() != ErrorKind::ConditionFailed => return Err(error),
-        _ => sleep(RETRY_AFTER).await,
-    }
-    Ok(())
-}
-
-/// Adopts delayed jobs until it finds a key that is no job. No other error may stop the worker's running jobs.
-pub(super) async fn adopt_delayed(context: &Context<'_>) -> Error {
+/// Adopts the delayed jobs that old producers go on pushing, until it finds a key that is no job. No other error may stop the worker's
+/// running jobs.
+pub(super) async fn run(context: &Context<'_>) -> Result<(), Error> {
     loop {
         let Err(error) = follow(context).await;
         match error.kind() {
-            ErrorKind::Invalid => return error,
+            ErrorKind::Invalid => return Err(error),
             ErrorKind::ConditionFailed => {}
             _ => tracing::warn!(queue = context.reporter.queue, %error, "a worker cannot adopt delayed jobs, and tries again"),
         }
@@ -89,37 +112,69 @@ pub(super) async fn adopt_delayed(context: &Context<'_>) -> Error {
 
 async fn follow(context: &Context<'_>) -> Result<Infallible, Error> {
     // Unordered: the events only cause a scan.
-    let pushes = WatchOptions::prefix(context.keys.old_delayed()).keys_only().without_deletes().newest_only().unordered();
+    let pushes = WatchOptions::prefix(context.keys.below("delayed/")).keys_only().without_deletes().newest_only().unordered();
     let mut pushes = context.client.watch(pushes);
     next_update(&mut pushes).await?;
     loop {
+        // Each serving worker scans, so that no push is left to one that is just stopping.
+        while !(0..LANES).any(|lane| context.serves(lane)) {
+            sleep(TICK / 100).await;
+        }
         adopt_all(context).await?;
         while next_update(&mut pushes).await?.events.is_empty() {}
     }
 }
 
-/// Pushes each job again with its due time. One that is overdue joins the end of its order key, as it would have.
-async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
-    let Context { client, keys, .. } = *context;
-    // One scan reads one version. With several, a job that is pushed meanwhile could be adopted before its predecessor.
-    let mut pages = client.scan_pages(ScanOptions::prefix(keys.old_delayed()).page(PAGE_ROWS, io::READ_BYTES_MAX));
-    while let Some(page) = pages.try_next().await? {
-        let mut jobs = Vec::new();
-        for row in &page.rows {
-            if let Slot::OldDelayed { timer, .. } = keys.slot(&row.key)? {
-                jobs.push((Stored::read(keys, row)?, timer));
-            }
-        }
-        jobs.sort_by_key(|(stored, _)| stored.due_ms);
+/// Returns the prefix of the jobs with a delay.
+pub(super) fn waiting(keys: &Keys, delay_ms: u128) -> Bytes {
+    keys.below(&format!("delayed/{delay_ms:0DELAY_DIGITS$}/waiting/"))
+}
 
-        // A timer goes only with its job, because an old worker promotes a job that has none.
+/// Decodes a row below `delayed/`. Returns the job with the key of its timer, or `None` if the row is a timer.
+pub(super) fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Bytes)>, Error> {
+    let decode = || {
+        let (digits, rest) = row.key.strip_prefix(&keys.below("delayed/")[..])?.split_at_checked(DELAY_DIGITS)?;
+        let delay_ms: u64 = str::from_utf8(digits).ok()?.parse().ok()?;
+        if rest.starts_with(b"/timer/") {
+            return Some(None);
+        }
+
+        let (version, index) = appended(rest.strip_prefix(b"/waiting/")?)?;
+        let mut stored = Stored::plain(row, Place::started(0), &row.value)?;
+        stored.job.number = u128::from(delay_ms) << DELAY_SHIFT | number_of(lane_of(&stored.job.order_key), true, version, index);
+        stored.place = Place { due_ms: (version.ms() + delay_ms).max(1), number: stored.job.number };
+        let timers = keys.below(&format!("delayed/{delay_ms:0DELAY_DIGITS$}/timer/"));
+        Some(Some((stored, WriteBatch::appended(timers, version, index.saturating_sub(1)))))
+    };
+    decode().ok_or_else(|| foreign(&row.key))
+}
+
+/// Files each delayed job in its line.
+async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
+    let Context { client, keys, .. } = context;
+    // One scan reads one version. With several, a job that is pushed meanwhile could be adopted before its predecessor.
+    let mut pages = client.scan_pages(ScanOptions::prefix(keys.below("delayed/")).page(PAGE_ROWS, io::READ_BYTES_MAX));
+    while let Some(page) = pages.try_next().await? {
+        let jobs: Vec<_> = page.rows.iter().filter_map(|row| read(keys, row).transpose()).collect::<Result<_, _>>()?;
+        if jobs.is_empty() {
+            continue;
+        }
+
+        // All workers must give a job the same place, so it depends only on stored rows.
+        let takeover = client.get_many([claim(keys, 0), keys.below(RELIEVED)]).await?;
+        let taken_over_ms = takeover[0].as_ref().map_or(0, |claim| claim.version.ms());
+        let lag_ms = if takeover[1].is_some() { u64::MAX } else { LAG_MS };
+
+        // A timer goes only with its job, because an old worker moves a job that has none.
         for jobs in jobs.chunks(WRITE_JOBS_MAX) {
             let mut batch = WriteBatch::new();
             for (stored, timer) in jobs {
+                let Place { due_ms, number } = stored.place;
+                let due_ms = due_ms.saturating_add(lag_ms).min(taken_over_ms).max(due_ms);
                 let order_key = &stored.job.order_key;
-                let value = stored::new_value(Some(Schedule { delay_ms: 0, at_ms: stored.due_ms }), order_key, &stored.job.body)?;
-                let taken = stored.unchanged().delete(stored.key.clone()).delete(timer.clone());
-                batch = batch.and(taken.append(keys.inbox(lane_of(order_key), true), value));
+                batch = batch.and(stored.removal()).delete(timer.clone());
+                batch = batch.put(keys.filed(order_key, Place { due_ms, number }), stored.filed_value(0));
+                batch = batch.put(keys.hint(due_ms, order_key), "");
             }
             client.write(batch).await?;
         }

@@ -10,14 +10,12 @@ use kontiki_types::{Error, Version};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::stored::Keys;
-
 /// While versions stand still, readings are thinned out, which lengthens a wait by at most one part in this many.
 const PRECISION: u32 = 8;
 
-/// Returns a version from the present. The clock of an idle partition advances only with a write.
-pub(super) async fn read(client: &Client, keys: &Keys) -> Result<Version, Error> {
-    Ok(client.write(WriteBatch::moving_clock_at(&keys.jobs())).await?.version)
+/// Returns a version from the present of a key's partition. The clock of an idle partition advances only with a write.
+pub(super) async fn read(client: &Client, key: &[u8]) -> Result<Version, Error> {
+    Ok(client.write(WriteBatch::moving_clock_at(key)).await?.version)
 }
 
 /// Rounds a duration up to milliseconds.

@@ -1,12 +1,13 @@
-//! Sends the small writes of concurrent callers as one write. It has no task and no timer: a caller yields to the runtime once, the
-//! callers that run meanwhile join it, and any of them drives the write.
+//! Sends the small writes of concurrent callers as one write. It has no task and no timer: each caller joins the open group and yields
+//! to the runtime once, and then any of them drives the write.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use kontiki_client::{Client, WriteBatch};
-use kontiki_types::{Error, Version};
+use kontiki_types::{Error, PartitionId, Version, key};
 use parking_lot::Mutex;
 
 /// Larger groups would save little, and delay other writes.
@@ -23,34 +24,29 @@ struct Group {
     writing: WeakShared<Writing>,
 }
 
-pub(super) struct Combiner {
-    client: Client,
-    /// The conditions of every write.
-    guard: WriteBatch,
-    open: Mutex<Option<Group>>,
-}
+/// The open groups. Each partition has its own, so that its outage delays no other's writes.
+#[derive(Default)]
+pub(super) struct Combiner(Mutex<BTreeMap<Option<PartitionId>, Group>>);
 
 impl Combiner {
-    pub(super) fn new(client: &Client, guard: WriteBatch) -> Self {
-        Self { client: client.clone(), guard, open: Mutex::default() }
+    /// Writes a batch for the partition of `key`. Returns the version of the write, and the index in it of the batch's first operation.
+    /// The callers of a group share its error, and no batch may change a key on which another one has a condition.
+    pub(super) async fn write(
+        &self,
+        client: &Client,
+        key: &[u8],
+        batch: WriteBatch,
+        size_bytes: usize,
+    ) -> Result<(Version, u16), Error> {
+        let (writing, index) = self.join(client, key, batch, size_bytes);
+        tokio::task::yield_now().await;
+        Ok((writing.await?, index))
     }
 
-    /// Returns the version of the write, and the index in it of the batch's first operation. No batch may change a key on which
-    /// another one has a condition.
-    pub(super) async fn write(&self, batch: WriteBatch, size_bytes: usize) -> Result<(Version, u16), Error> {
-        let (writing, index) = self.join(batch.clone(), size_bytes);
-        match writing.await {
-            // Another caller's batch may have been refused.
-            Err(error) if !error.is_transient() && !error.may_have_applied() => {
-                Ok((self.client.write(self.guard.clone().and(batch)).boxed().await?.version, 0))
-            }
-            written => Ok((written?, index)),
-        }
-    }
-
-    fn join(&self, own: WriteBatch, size_bytes: usize) -> (Shared<Writing>, u16) {
-        let mut open = self.open.lock();
-        if let Some(group) = &mut *open
+    fn join(&self, client: &Client, key: &[u8], own: WriteBatch, size_bytes: usize) -> (Shared<Writing>, u16) {
+        let partition = client.map().lookup(&key::internal(client.namespace_id(), key)).map(|partition| partition.id);
+        let mut open = self.0.lock();
+        if let Some(group) = open.get_mut(&partition)
             && group.size_bytes + size_bytes <= GROUP_BYTES_MAX
             && let Some(writing) = group.writing.upgrade()
             && let Some(batch) = &mut *group.batch.lock()
@@ -62,15 +58,14 @@ impl Combiner {
             return (writing, index);
         }
 
-        let batch = Arc::new(Mutex::new(Some(self.guard.clone().and(own))));
-        let (client, joined) = (self.client.clone(), Arc::clone(&batch));
+        let batch = Arc::new(Mutex::new(Some(own)));
+        let (client, joined) = (client.clone(), Arc::clone(&batch));
         let writing = async move {
-            tokio::task::yield_now().await;
             let batch = joined.lock().take().unwrap_or_default();
             Ok(client.write(batch).await?.version)
         };
         let writing = writing.boxed().shared();
-        *open = writing.downgrade().map(|writing| Group { batch, size_bytes, writing });
+        open.extend(writing.downgrade().map(|writing| (partition, Group { batch, size_bytes, writing })));
         (writing, 0)
     }
 }

@@ -1,42 +1,130 @@
-//! What the parts of a worker share, for the lifetime of one lease.
+//! What the parts of a worker share for the lifetime of one lease, and how a worker joins and leaves.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_client::{Client, WriteBatch};
-use tokio::sync::Semaphore;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use kontiki_client::{Client, Lease, WriteBatch};
+use kontiki_types::{Error, ErrorKind};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
+use super::Queue;
 use super::clock::Clock;
 use super::combiner::Combiner;
-use super::policy::{Failed, Policy};
+use super::policy::Policy;
 use super::report::Reporter;
-use super::stored::Keys;
+use super::stored::{Keys, LANES};
+use crate::lease_guard::LeaseGuard;
 
+/// The value of a worker's key until it stops.
+pub(super) const SERVING: &str = "serving";
+/// How long a clean stop is remembered. If no worker has looked at its jobs by then, their attempts count.
+const STOP_KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// Returns the error with which a worker cancels its jobs, and joins again.
+pub(super) fn lease_lost(why: &str) -> Error {
+    Error::new(ErrorKind::LeaseEnded, format!("the worker may have lost its lease: {why}"))
+}
+
+/// A registered worker. Dropping it is a clean stop.
 pub(super) struct Context<'a> {
     pub(super) client: &'a Client,
-    pub(super) keys: &'a Keys,
+    pub(super) keys: Keys,
     pub(super) policy: &'a Policy,
     pub(super) reporter: &'a Reporter,
-    /// The id of the worker's lease, and the key that exists for as long as that lease does.
-    pub(super) id: String,
-    pub(super) member: Bytes,
-    pub(super) clock: Clock,
     pub(super) completions: Combiner,
+    pub(super) lease: Lease,
+    pub(super) id: String,
+    guard: Mutex<Option<LeaseGuard>>,
+    pub(super) clock: Clock,
+    /// A bit for each lane that this worker serves, and a signal to each that it may have work.
+    pub(super) lanes: AtomicU64,
+    pub(super) wakes: [Notify; LANES],
+    /// By lane, the order keys of the jobs that the worker has begun to start, and whose attempts have not ended.
+    pub(super) jobs: [Mutex<BTreeSet<Bytes>>; LANES],
+    slots: Semaphore,
+    /// Held by the one lane that waits for a slot. The slots of jobs that end together thus go to one step.
+    next_for_slots: tokio::sync::Mutex<()>,
     /// A worker runs one suspect at a time, so that a job which kills workers does not use up the attempts of others.
     pub(super) suspects: Semaphore,
 }
 
 impl<'a> Context<'a> {
-    pub(super) fn new(client: &'a Client, keys: &'a Keys, policy: &'a Policy, reporter: &'a Reporter, id: String) -> Self {
-        let member = keys.member(&id);
-        let completions = Combiner::new(client, WriteBatch::new().if_exists(member.clone()));
-        Self { client, keys, policy, reporter, id, member, clock: Clock::default(), completions, suspects: Semaphore::new(1) }
+    pub(super) async fn join(queue: &'a Queue, reporter: &'a Reporter, concurrency: usize) -> Result<Self, Error> {
+        let Queue { client, policy, .. } = queue;
+        let keys = queue.keys()?;
+        let lease = client.new_lease(keys.below("crew/"), policy.ttl);
+        let id = lease.id().to_string();
+        let (guard, _) =
+            LeaseGuard::begin(client, lease.clone(), WriteBatch::new().put_with(&lease, keys.member(&id), SERVING)).await?;
+
+        let guard = Mutex::new(Some(guard));
+        let (completions, clock, lanes, next_for_slots) = Default::default();
+        let wakes = [const { Notify::const_new() }; LANES];
+        let jobs = [const { Mutex::new(BTreeSet::new()) }; LANES];
+        let slots = Semaphore::new(concurrency.min(Semaphore::MAX_PERMITS));
+        let suspects = Semaphore::new(1);
+        Ok(Self {
+            client,
+            keys,
+            policy,
+            reporter,
+            completions,
+            lease,
+            id,
+            guard,
+            clock,
+            lanes,
+            wakes,
+            jobs,
+            slots,
+            next_for_slots,
+            suspects,
+        })
+    }
+
+    pub(super) fn serves(&self, lane: usize) -> bool {
+        self.lanes.load(Relaxed) & (1 << lane) != 0
     }
 
     /// Adds the condition that the worker still has its lease.
     pub(super) fn guarded(&self, batch: WriteBatch) -> WriteBatch {
-        WriteBatch::new().if_exists(self.member.clone()).and(batch)
+        WriteBatch::new().if_exists(self.keys.member(&self.id)).and(batch)
     }
 
-    pub(super) fn report(&self, failed: &Failed) {
-        self.reporter.failed(failed.number, &failed.error, failed.is_dead);
+    /// Waits for a slot, and takes the free ones, up to `wanted` in all. Lanes get their slots in FIFO order.
+    pub(super) async fn take_slots(&self, wanted: usize) -> Vec<SemaphorePermit<'_>> {
+        let _next = self.next_for_slots.lock().await;
+        let others = std::iter::from_fn(|| self.slots.try_acquire().ok());
+        self.slots.acquire().await.into_iter().chain(others).take(wanted).collect()
+    }
+
+    /// Gives back the attempts of all unfinished jobs, including those whose start is still on its way, and revokes the lease. The
+    /// attempts count if that fails, or if the lease may have expired.
+    pub(super) fn leave(&self) -> BoxFuture<'static, ()> {
+        let note = self.guarded(WriteBatch::new().put_for(STOP_KEPT_FOR, self.keys.stopped(&self.id), ""));
+        let gives_back = self.jobs.iter().any(|jobs| !jobs.lock().is_empty()) && !self.lease.is_in_doubt();
+        let (client, guard) = (self.client.clone(), self.guard.lock().take());
+        let leave = async move {
+            let Some(guard) = guard else { return };
+            let given_back = if gives_back { client.write(note).await.map(drop) } else { Ok(()) };
+            if let Err(error) = given_back.and(guard.end().await) {
+                tracing::debug!(%error, "a worker could not stop cleanly, so its unfinished attempts may count");
+            }
+        };
+        leave.boxed()
+    }
+}
+
+impl Drop for Context<'_> {
+    fn drop(&mut self) {
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(self.leave());
+        }
     }
 }

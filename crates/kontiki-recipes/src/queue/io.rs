@@ -1,17 +1,14 @@
 //! The calls that a worker's parts share: reading the start of a range, and writing until the outcome is certain.
 
-use std::time::Duration;
-
 use futures::{FutureExt as _, TryStreamExt as _};
 use kontiki_client::{Client, ScanOptions, WriteBatch};
-use kontiki_types::{Error, ErrorKind, Row, Version};
+use kontiki_types::{Error, Row, Version};
 use tokio::time::sleep;
 
 use crate::calls::RETRY_AFTER;
 
 /// A read stops after about this many bytes, so that its rows fit in one write.
 pub(super) const READ_BYTES_MAX: u32 = 256 * 1024;
-const FULL_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Reads up to `limit` rows, in however many partitions they are. Also returns whether there may be more.
 pub(super) async fn first_rows(client: &Client, range: ScanOptions, limit: usize) -> Result<(Vec<Row>, bool), Error> {
@@ -28,38 +25,22 @@ pub(super) async fn first_rows(client: &Client, range: ScanOptions, limit: usize
     Ok((rows, false))
 }
 
-/// The error of a write's last try.
-pub(super) struct Refusal {
-    pub(super) error: Error,
-    /// Whether an earlier try may have been applied, and so have made the conditions fail.
-    pub(super) may_have_applied: bool,
-}
-
-/// Repeats a write through outages. Its conditions must keep it from being applied twice.
-pub(super) async fn write(client: &Client, batch: WriteBatch) -> Result<Version, Refusal> {
-    let mut may_have_applied = false;
+/// Repeats a write through outages. Its conditions must keep it from being applied twice. If a try may have been applied, and so have
+/// made the conditions of the next one fail, the error is that try's.
+pub(super) async fn write(client: &Client, batch: WriteBatch) -> Result<Version, Error> {
+    let mut doubt = None;
+    let mut tries = 0u64;
     loop {
-        match client.write(batch.clone()).boxed().await {
+        let error = match client.write(batch.clone()).boxed().await {
             Ok(reply) => return Ok(reply.version),
-            Err(error) if error.is_transient() => {
-                tracing::debug!(%error, "a worker repeats a write");
-                may_have_applied |= error.may_have_applied();
-            }
-            Err(error) => return Err(Refusal { error, may_have_applied }),
+            Err(error) if error.is_transient() => error,
+            Err(error) => return Err(doubt.unwrap_or(error)),
+        };
+        tries += 1;
+        if tries.is_power_of_two() {
+            tracing::warn!(%error, tries, "a worker of a queue cannot write, and tries again");
         }
+        doubt = doubt.or(error.may_have_applied().then_some(error));
         sleep(RETRY_AFTER).await;
-    }
-}
-
-/// Like [`write`](fn@write), but also waits while the store is full.
-pub(super) async fn write_when_room(client: &Client, batch: WriteBatch) -> Result<Version, Refusal> {
-    loop {
-        match write(client, batch.clone()).await {
-            Err(Refusal { error, .. }) if error.kind() == ErrorKind::QuotaExceeded => {
-                tracing::warn!(%error, "a worker cannot record the failure of a job, and tries again");
-            }
-            written => return written,
-        }
-        sleep(FULL_RETRY_AFTER).await;
     }
 }

@@ -1,9 +1,8 @@
-//! A job and its failures, as the application sees them.
+//! A job, as the application sees it.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::{Transaction, WriteBatch};
@@ -15,63 +14,6 @@ pub(super) const RETURNED_TOO_LATE: &str = "the job was completed by `complete_i
 
 /// The error with which a job fails.
 pub type JobError = Box<dyn std::error::Error + Send + Sync>;
-
-/// An error that also says whether and when its job is retried. Return it from the job itself, not as the source of another error.
-///
-/// ```
-/// # use std::time::Duration;
-/// use kontiki_recipes::{JobError, JobFailure};
-///
-/// fn error_for(status: u16) -> JobError {
-///     match status {
-///         410 => JobFailure::permanent("the mailbox is gone").into(),
-///         429 => JobFailure::retry_after(Duration::from_secs(60), "too many requests").into(),
-///         _ => format!("the receiver answered with {status}").into(),
-///     }
-/// }
-/// ```
-#[derive(Clone, Debug)]
-pub struct JobFailure {
-    pub(super) message: String,
-    pub(super) retry: Retry,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retry {
-    Backoff,
-    After(Duration),
-    Never,
-}
-
-impl JobFailure {
-    /// Retries the job after this pause instead of its backoff. The attempt counts like any other.
-    #[doc(alias = "snooze")]
-    pub fn retry_after(pause: Duration, error: impl fmt::Display) -> Self {
-        Self { message: error.to_string(), retry: Retry::After(pause) }
-    }
-
-    /// Makes the job a dead letter at once.
-    #[doc(alias = "discard")]
-    pub fn permanent(error: impl fmt::Display) -> Self {
-        Self { message: error.to_string(), retry: Retry::Never }
-    }
-
-    pub(super) fn plain(message: String) -> Self {
-        Self { message, retry: Retry::Backoff }
-    }
-
-    pub(super) fn of(error: JobError) -> Self {
-        error.downcast::<Self>().map_or_else(|error| Self::plain(error.to_string()), |failure| *failure)
-    }
-}
-
-impl fmt::Display for JobFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for JobFailure {}
 
 /// A job, as it is passed to a worker.
 #[derive(Clone)]

@@ -1,10 +1,20 @@
 //! What a worker tells the log and its host.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
 
+use super::clock::Clock;
+use super::stored::Place;
 use crate::panics;
+
+/// The interval at which a worker reports.
+pub(super) const TICK: Duration = Duration::from_secs(10);
+
+pub(super) type OnReport = Arc<dyn Fn(&WorkerReport) + Send + Sync>;
 
 /// What one worker has done since its previous report. See `Queue::on_report`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,12 +35,15 @@ pub struct WorkerReport {
 /// Collects the next report.
 pub(super) struct Reporter {
     pub(super) queue: String,
+    late_after: Duration,
+    on_report: Option<OnReport>,
     report: Mutex<WorkerReport>,
+    due_at: Mutex<Instant>,
 }
 
 impl Reporter {
-    pub(super) fn new(queue: String) -> Self {
-        Self { queue, report: Mutex::default() }
+    pub(super) fn new(queue: String, late_after: Duration, on_report: Option<OnReport>) -> Self {
+        Self { queue, late_after, on_report, report: Mutex::default(), due_at: Mutex::new(Instant::now() + TICK) }
     }
 
     pub(super) fn completed(&self) {
@@ -48,15 +61,38 @@ impl Reporter {
         report.died += u64::from(is_dead);
     }
 
-    pub(super) fn waited(&self, wait: Duration) {
-        let mut report = self.report.lock();
-        report.longest_wait = report.longest_wait.max(wait);
+    /// Records the wait of a job that is due at this time. The time 0 is that of a job which has started before.
+    pub(super) fn waited_since(&self, due_ms: u64, clock: &Clock) {
+        if due_ms > 0 {
+            let mut report = self.report.lock();
+            report.longest_wait = report.longest_wait.max(Duration::from_millis(clock.now_ms().saturating_sub(due_ms)));
+        }
+    }
+
+    /// Records the wait of a lane's oldest job for each report, until the lane has its slots.
+    pub(super) async fn while_waiting<T>(&self, oldest: Place, clock: &Clock, slots: impl Future<Output = T>) -> T {
+        let mut slots = pin!(slots);
+        // A hint may be much older than its job, which is at least as old as the lane's wait.
+        let due_ms = if oldest.number == u128::MAX { clock.now_ms() } else { oldest.due_ms };
+        loop {
+            match timeout(TICK, &mut slots).await {
+                Ok(slots) => return slots,
+                Err(_) => self.waited_since(due_ms, clock),
+            }
+        }
+    }
+
+    /// Waits until the next report is due.
+    pub(super) async fn is_due(&self) {
+        let due_at = *self.due_at.lock();
+        sleep_until(due_at).await;
     }
 
     /// Passes the report to the host, and begins the next one.
-    pub(super) fn send(&self, running: usize, late_after: Duration, to: impl FnOnce(&WorkerReport)) {
+    pub(super) fn send(&self, running: usize) {
+        *self.due_at.lock() = Instant::now() + TICK;
         let report = WorkerReport { running: running as u64, ..std::mem::take(&mut *self.report.lock()) };
-        if report.longest_wait > late_after {
+        if report.longest_wait > self.late_after {
             let waited = report.longest_wait;
             tracing::warn!(
                 queue = self.queue,
@@ -65,7 +101,7 @@ impl Reporter {
                 "jobs wait too long; add workers, or look for slow or failing jobs"
             );
         }
-        if let Err(error) = panics::catch(|| to(&report)) {
+        if let Err(error) = panics::catch(|| self.on_report.iter().for_each(|on_report| on_report(&report))) {
             tracing::warn!(queue = self.queue, error, "a worker's report was not delivered");
         }
     }

@@ -1,8 +1,9 @@
-//! One attempt at a job, and the write that completes the job or records its failure.
+//! One attempt at a job, and the write that ends it: by its own worker, or by another if that one has gone.
 //!
-//! **Invariant:** every write is conditional on the worker's lease, and on the version with which the start was recorded. Writes are
-//! therefore safe to retry, and only one of them can end the attempt.
+//! **Invariant:** each such write removes the job's row on the condition that it has the version with which the start was recorded.
+//! Writes are therefore safe to retry, and only one of them can end the attempt.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -10,64 +11,79 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use futures::future::try_join_all;
 use kontiki_client::WriteBatch;
-use kontiki_types::{Error, ErrorKind};
-use tokio::time::timeout;
+use kontiki_types::{Error, ErrorKind, Row};
+use tokio::sync::SemaphorePermit;
+use tokio::time::{sleep, timeout};
 
-use super::context::Context;
-use super::crew::lease_lost;
+use super::context::{Context, lease_lost};
 use super::io;
-use super::job::{Attempt, Job, JobError, JobFailure, RETURNED_TOO_LATE};
-use super::plan::Started;
-use super::stored::Stored;
+use super::job::{Attempt, Job, JobError, RETURNED_TOO_LATE};
+use super::policy::JobFailure;
+use super::stored::{NEVER, Place, Slot, Stored, lane_of};
 use crate::calls::retry_transient;
 use crate::panics;
 
 /// A batch that cannot be written for this long fails its attempt, for example because one of its partitions stays down.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(60);
+const FULL_RETRY_AFTER: Duration = Duration::from_secs(5);
+const LOST: &str = "the worker crashed or lost its lease while it ran the job";
 
-/// Runs a job whose start is recorded, and stores the result. Returns its order key.
+/// A job whose row records an attempt by this worker.
+pub(super) struct Started<'a> {
+    pub(super) stored: Stored,
+    pub(super) slot: SemaphorePermit<'a>,
+    pub(super) _suspect: Option<SemaphorePermit<'a>>,
+}
+
+/// Runs a job, and stores the result.
 pub(super) async fn run(
     context: &Context<'_>,
     started: Started<'_>,
     handler: &impl AsyncFn(Job) -> Result<WriteBatch, JobError>,
-) -> Result<Bytes, Error> {
-    let stored = &started.stored;
-    let completion = stored.unchanged().delete(stored.key.clone());
+) -> Result<(), Error> {
+    let Started { stored, slot, _suspect } = started;
     let attempt = Arc::new(Attempt {
         namespace: context.client.namespace_id(),
-        completion: context.guarded(completion.clone()),
+        completion: context.guarded(stored.removal()),
         is_in_transaction: AtomicBool::new(false),
     });
     let job = Job { attempt: Some(Arc::clone(&attempt)), ..stored.job.clone() };
+    let handled = AssertUnwindSafe(context.policy.in_time(async { handler(job).await })).catch_unwind().await;
+    let result = handled.unwrap_or_else(|panic| Err(JobFailure::plain(panics::describe(panic))));
 
-    let limit = context.policy.timeout;
-    let handled = async {
-        let timed_out = |_| JobFailure::plain(format!("the job was cancelled at its timeout of {limit:?}"));
-        timeout(limit, handler(job)).await.map_err(timed_out)?.map_err(JobFailure::of)
-    };
-    let result = AssertUnwindSafe(handled).catch_unwind().await;
-    let result = result.unwrap_or_else(|panic| Err(JobFailure::plain(panics::describe(panic))));
-    settle(context, stored.clone(), completion, attempt.is_in_transaction.load(Relaxed), result).boxed().await?;
-    Ok(stored.job.order_key.clone())
+    // Such a completion needs only the lane's partition, so it cannot fall far behind the starts that take its slot.
+    let _slot = (!result.as_ref().is_ok_and(|batch| *batch == WriteBatch::new())).then_some(slot);
+    settle(context, &stored, &attempt, result).boxed().await?;
+
+    let lane = lane_of(&stored.job.order_key);
+    context.jobs[lane].lock().remove(&stored.job.order_key);
+    context.wakes[lane].notify_one();
+    Ok(())
 }
 
 async fn settle(
     context: &Context<'_>,
-    stored: Stored,
-    completion: WriteBatch,
-    is_in_transaction: bool,
+    stored: &Stored,
+    attempt: &Attempt,
     result: Result<WriteBatch, JobFailure>,
 ) -> Result<(), Error> {
-    if is_in_transaction && !is_still_running(context, &stored).await? {
+    let is_still_running = || async { retry_transient(|| context.client.get(stored.key.clone())).await.map(|row| row.is_some()) };
+    if attempt.is_in_transaction.load(Relaxed) && !is_still_running().await? {
         context.reporter.completed();
-        let has_batch = result.is_ok_and(|batch| !batch.is_empty());
-        return if has_batch { keep_as_evidence(context, stored).await } else { Ok(()) };
+        if result.is_ok_and(|batch| !batch.is_empty()) {
+            // The batch can no longer be applied with the completion. This dead letter says so, and holds back nothing.
+            let letter = Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() };
+            let batch = WriteBatch::new().put(context.keys.dead_letter(stored.job.number), letter.dead_value());
+            record(context, batch, Some((&letter, true))).await?;
+        }
+        return Ok(());
     }
 
     let failure = match result {
         Err(failure) => failure,
-        Ok(batch) => match timeout(COMPLETE_WITHIN, complete(context, &stored, completion, batch)).await {
+        Ok(batch) => match timeout(COMPLETE_WITHIN, complete(context, stored, batch)).await {
             Ok(Ok(())) => {
                 context.reporter.completed();
                 return Ok(());
@@ -77,43 +93,87 @@ async fn settle(
         },
     };
 
-    let (batch, failed) = context.policy.fail(context.keys, Stored { losses: 0, ..stored.clone() }, failure);
-    match io::write_when_room(context.client, context.guarded(batch)).await {
-        Ok(version) => context.clock.observe(version),
-        Err(refusal) if refusal.error.kind() != ErrorKind::ConditionFailed => return Err(refusal.error),
-        Err(_) if is_still_running(context, &stored).await? => return Err(lease_lost("the result of a job was refused")),
-        Err(refusal) if refusal.may_have_applied => {}
-        // The job was cancelled, or completed by a write whose response was lost.
-        Err(_) => return Ok(()),
+    // If the row is gone, the job was cancelled, or completed by a write whose response was lost.
+    if !requeue(context, Stored { losses: 0, ..stored.clone() }, Some(failure)).await? && is_still_running().await? {
+        return Err(lease_lost("the result of a job was refused"));
     }
-    context.report(&failed);
     Ok(())
 }
 
-async fn complete(context: &Context<'_>, stored: &Stored, completion: WriteBatch, batch: WriteBatch) -> Result<(), Error> {
+async fn complete(context: &Context<'_>, stored: &Stored, batch: WriteBatch) -> Result<(), Error> {
     // The application's batches are never combined, because the conditions of one would not see the writes of another.
-    if batch == WriteBatch::new() && context.completions.write(completion.clone(), 2 * stored.key.len()).await.is_ok() {
+    if batch == WriteBatch::new()
+        && context.completions.write(context.client, &stored.key, stored.removal(), 2 * stored.key.len()).await.is_ok()
+    {
         return Ok(());
     }
-    io::write(context.client, context.guarded(completion.and(batch))).await.map(drop).map_err(|refusal| refusal.error)
+    io::write(context.client, context.guarded(stored.removal().and(batch))).await.map(drop)
 }
 
-/// Returns whether the job's row still records this worker's attempt.
-async fn is_still_running(context: &Context<'_>, stored: &Stored) -> Result<bool, Error> {
-    let row = retry_transient(|| context.client.get(stored.key.clone())).await?;
-    row.map_or(Ok(false), |row| Ok(Stored::read(context.keys, &row)?.state == stored.state))
-}
+/// Moves a running job to the front of its line. Without a failure, the attempt does not count. Returns whether that was written.
+async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobFailure>) -> Result<bool, Error> {
+    let Context { keys, policy, .. } = context;
+    let has_failed = failure.is_some();
+    let pause_ms = failure.map_or(0, |failure| policy.count(&mut stored, failure));
+    let is_dead = pause_ms == NEVER;
 
-/// Stores a dead letter for a completed job whose batch can no longer be applied with its completion. It holds back nothing.
-async fn keep_as_evidence(context: &Context<'_>, stored: Stored) -> Result<(), Error> {
-    let number = stored.job.number;
-    let value = Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() }.dead_value();
-    // If the row exists, the attempt was taken from this worker, and the transaction has not committed.
-    let letter = WriteBatch::new().if_absent(stored.key).put(context.keys.dead_letter(number), value);
-    match io::write_when_room(context.client, letter).await {
-        Ok(_) => context.reporter.failed(number, RETURNED_TOO_LATE, true),
-        Err(refusal) if refusal.error.kind() == ErrorKind::ConditionFailed => {}
-        Err(refusal) => return Err(refusal.error),
+    let Job { number, order_key, .. } = &stored.job;
+    let mut batch = stored.removal().put(keys.hint(0, order_key), "");
+    if is_dead {
+        batch = batch.put(keys.dead_letter(*number), stored.dead_value());
     }
-    Ok(())
+    if !(is_dead && policy.skips_dead) {
+        batch = batch.put(keys.filed(order_key, Place::started(*number)), stored.filed_value(pause_ms));
+    }
+    record(context, batch, has_failed.then_some((&stored, is_dead))).await
+}
+
+/// Writes the end of an attempt, and reports the failed job and whether it is dead. Returns whether that was certainly written.
+async fn record(context: &Context<'_>, batch: WriteBatch, failed: Option<(&Stored, bool)>) -> Result<bool, Error> {
+    loop {
+        let written = io::write(context.client, context.guarded(batch.clone())).await;
+        if let Some((stored, is_dead)) = failed.filter(|_| written.as_ref().err().is_none_or(Error::may_have_applied)) {
+            context.reporter.failed(stored.job.number, &stored.error, is_dead);
+        }
+        match written {
+            Err(error) if error.kind() == ErrorKind::QuotaExceeded => {
+                tracing::warn!(%error, "a worker cannot record the failure of a job, and tries again");
+                sleep(FULL_RETRY_AFTER).await;
+            }
+            Err(error) if !error.is_transient() && error.kind() != ErrorKind::ConditionFailed => return Err(error),
+            written => return Ok(written.is_ok()),
+        }
+    }
+}
+
+/// Takes the keys of a lane's running jobs, and the order keys of those that this worker was running before they were read. Adds the
+/// order keys of the others, requeues those that no worker runs, and returns whether there were any.
+pub(super) async fn check_others(context: &Context<'_>, running: Vec<Row>, busy: &mut BTreeSet<Bytes>) -> Result<bool, Error> {
+    let Context { client, keys, id, .. } = context;
+    let mut others = BTreeMap::<String, Vec<Bytes>>::new();
+    for row in running {
+        if let Slot::Running { worker, order_key, .. } = keys.slot(&row.key)?
+            && (busy.insert(order_key) || worker != *id)
+        {
+            others.entry(worker).or_default().push(row.key);
+        }
+    }
+
+    for (worker, jobs) in &others {
+        // A row that names this worker was imported.
+        let is_lost = match &client.get_many([keys.member(worker), keys.stopped(worker)]).await?[..] {
+            [Some(_), _] if worker != id => continue,
+            rows => rows[1].is_none(),
+        };
+        let rescues: Vec<_> = jobs.iter().map(|key| rescue(context, key, is_lost)).collect();
+        try_join_all(rescues).await?;
+    }
+    Ok(!others.is_empty())
+}
+
+async fn rescue(context: &Context<'_>, key: &Bytes, is_lost: bool) -> Result<bool, Error> {
+    let Some(row) = context.client.get(key.clone()).await? else { return Ok(false) };
+    let mut stored = Stored::read(&context.keys, &row)?;
+    stored.losses = stored.losses.saturating_add(is_lost.into());
+    requeue(context, stored, is_lost.then(|| JobFailure::plain(LOST.to_owned()))).await
 }

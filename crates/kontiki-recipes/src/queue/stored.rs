@@ -1,18 +1,18 @@
-//! The keys and values of a queue. No other file decodes a job, whose bytes `docs/internals/formats/recipes.md` lists.
+//! The keys and values of a queue, whose bytes `docs/internals/formats/recipes.md` lists.
 //!
 //! ```text
-//!   jobs/LL-key/ order key, due, number     a job that a worker has filed. Once it has started, `due` is 0
-//!   jobs/LL-wake/ time, order key           a hint to look at the order key's first row
-//!   jobs/LL. version index                  inbox of lane LL: a job that was pushed with a delay or a time
-//!   jobs/LL/ version index                  inbox of lane LL: a job that was pushed without
-//!   dead/ number                            a dead letter
+//!   jobs/LL-busy/ number, worker, order key   a running job of lane LL
+//!   jobs/LL-key/ order key, due, number       the line of an order key: its filed jobs. After an attempt, `due` is 0
+//!   jobs/LL-wake/ time, order key             a hint to look at the first job of a line
+//!   jobs/LL. version index                    inbox: a job that was pushed with a delay or a time
+//!   jobs/LL/ version index                    inbox: a job that was pushed without
 //! ```
 //!
 //! The nodes know the prefix `jobs/` and the three bytes after it. They keep splits away from the inboxes' future keys, and let
-//! workers drain a full namespace. An import writes in key order, so filed jobs arrive before their hints and their successors.
+//! workers drain a full namespace. An import writes in key order, so each job arrives before its hint and its successors.
 
 use bytes::{Buf as _, Bytes};
-use kontiki_client::{ScanOptions, WriteBatch};
+use kontiki_client::WriteBatch;
 use kontiki_types::{Error, Reject, Row, Version, key, limits};
 
 use super::job::Job;
@@ -20,19 +20,25 @@ use crate::calls::home;
 
 /// The number of lanes (shards) in a queue, and therefore the maximum number of workers that get jobs.
 pub(super) const LANES: usize = 64;
-/// The first byte of a job's value. The last two formats are headers, which a value of the first format follows.
+/// What follows the lane in a key.
+pub(super) const RUNNING: &str = "-busy/";
+pub(super) const LINES: &str = "-key/";
+pub(super) const HINTS: &str = "-wake/";
+pub(super) const SCHEDULED: &str = ".";
+pub(super) const PUSHED: &str = "/";
+/// The first byte of a job's value. The two headers are followed by a plain value.
 const PLAIN: u8 = 1;
-const FILED: u8 = 2;
-const SCHEDULED: u8 = 3;
+const FILED_HEADER: u8 = 2;
+const SCHEDULED_HEADER: u8 = 3;
 /// Set in the number of a job that was pushed with a delay or a time. A lane's two inboxes can have equal versions.
-const SCHEDULED_BIT: u128 = 0x40;
-const DELAY_DIGITS: usize = 11;
+pub(super) const SCHEDULED_BIT: u128 = 0x40;
+/// The pause of a row that stands in for a dead letter, to hold back its successors.
+pub(super) const NEVER: u64 = u64::MAX;
 const ORDER_KEY_BYTES_MAX: usize = 1024;
 const ERROR_BYTES_MAX: usize = 1024;
 /// The maximum size of a job's body. It leaves room in the stored value for the order key and the last error message.
 const BODY_BYTES_MAX: usize = limits::VALUE_BYTES_MAX - 4096;
 
-/// Returns the lane that an order key hashes to.
 pub(super) fn lane_of(order_key: &[u8]) -> usize {
     crc32fast::hash(order_key) as usize % LANES
 }
@@ -42,11 +48,7 @@ pub(super) fn number_of(lane: usize, is_scheduled: bool, version: Version, index
     u128::from(version.0) << 24 | u128::from(index) << 8 | if is_scheduled { SCHEDULED_BIT } else { 0 } | lane as u128
 }
 
-pub(super) fn is_scheduled(number: u128) -> bool {
-    number & SCHEDULED_BIT != 0
-}
-
-fn version_in(number: u128) -> Version {
+pub(super) fn version_in(number: u128) -> Version {
     Version((number >> 24) as u64)
 }
 
@@ -63,42 +65,19 @@ impl Place {
         Self { due_ms: 0, number }
     }
 
-    pub(super) fn waiting(due_ms: u64, number: u128) -> Self {
-        Self { due_ms: due_ms.max(1), number }
-    }
-
     /// Returns the place of a job that is due from the moment of its push.
     pub(super) fn pushed(number: u128) -> Self {
-        Self::waiting(version_in(number).ms(), number)
+        Self { due_ms: version_in(number).ms().max(1), number }
     }
 }
 
-/// What a key says about its row.
+/// What a key below `jobs/` says about its row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Slot {
-    Pushed {
-        number: u128,
-    },
-    Scheduled {
-        number: u128,
-    },
-    Filed {
-        order_key: Bytes,
-        place: Place,
-    },
-    Hint {
-        at_ms: u64,
-        order_key: Bytes,
-    },
-    Dead {
-        number: u128,
-    },
-    /// A delayed job of Kontiki 0.1.12, with the key of its timer.
-    OldDelayed {
-        due_ms: u64,
-        timer: Bytes,
-    },
-    OldTimer,
+    Running { number: u128, worker: String, order_key: Bytes },
+    Filed { order_key: Bytes, place: Place },
+    Hint { at_ms: u64, order_key: Bytes },
+    Inbox { number: u128 },
 }
 
 /// The keys of one queue.
@@ -114,146 +93,78 @@ impl Keys {
         [&self.0, rest.as_bytes()].concat().into()
     }
 
-    fn in_lane(&self, lane: usize, rest: &[&[u8]]) -> Bytes {
-        let mut key = [&self.0[..], b"jobs/", &[b'0' + (lane / 10) as u8, b'0' + (lane % 10) as u8]].concat();
-        rest.iter().for_each(|part| key.extend_from_slice(part));
-        key.into()
+    pub(super) fn in_lane(&self, lane: usize, section: &str, rest: &[&[u8]]) -> Bytes {
+        let digits = [b'0' + (lane / 10) as u8, b'0' + (lane % 10) as u8];
+        [&self.0[..], b"jobs/", &digits, section.as_bytes(), &rest.concat()].concat().into()
     }
 
-    pub(super) fn jobs(&self) -> Bytes {
-        self.below("jobs/")
+    pub(super) fn running(&self, job: &Job, worker: &str) -> Bytes {
+        let worker = worker.as_bytes();
+        self.in_lane(lane_of(&job.order_key), RUNNING, &[&job.number.to_be_bytes(), &length(worker), worker, &job.order_key])
     }
 
-    /// Selects the jobs in all states, with their hints and timers.
-    pub(super) fn everything(&self) -> ScanOptions {
-        ScanOptions::range(self.dead(), key::prefix_end(&self.jobs()))
-    }
-
-    pub(super) fn inbox(&self, lane: usize, is_scheduled: bool) -> Bytes {
-        self.in_lane(lane, &[if is_scheduled { b"." } else { b"/" }])
-    }
-
-    /// Selects both inboxes of a lane. The scheduled jobs come first.
-    pub(super) fn inboxes(&self, lane: usize) -> ScanOptions {
-        ScanOptions::range(self.inbox(lane, true), key::prefix_end(&self.inbox(lane, false)))
-    }
-
-    /// Returns the key that a job has until it is filed.
-    pub(super) fn pushed(&self, number: u128) -> Bytes {
-        let inbox = self.inbox(usize::from(number as u8) % LANES, is_scheduled(number));
-        WriteBatch::appended(inbox, version_in(number), (number >> 8) as u16)
-    }
-
-    pub(super) fn filed_in(&self, lane: usize) -> Bytes {
-        self.in_lane(lane, &[b"-key/"])
-    }
-
-    /// Returns the prefix of an order key's filed jobs.
     pub(super) fn line(&self, order_key: &[u8]) -> Bytes {
-        self.in_lane(lane_of(order_key), &[b"-key/", &length(order_key), order_key])
+        self.in_lane(lane_of(order_key), LINES, &[&length(order_key), order_key])
     }
 
     pub(super) fn filed(&self, order_key: &[u8], place: Place) -> Bytes {
         [&self.line(order_key)[..], &place.due_ms.to_be_bytes(), &place.number.to_be_bytes()].concat().into()
     }
 
-    pub(super) fn hints(&self, lane: usize) -> Bytes {
-        self.in_lane(lane, &[b"-wake/"])
-    }
-
-    /// Only the worker of a lane writes hints with a time above 0.
     pub(super) fn hint(&self, at_ms: u64, order_key: &[u8]) -> Bytes {
-        self.in_lane(lane_of(order_key), &[b"-wake/", &at_ms.to_be_bytes(), order_key])
-    }
-
-    /// Returns the key that every step in a lane rewrites, on the condition that no other step has.
-    pub(super) fn turn(&self, lane: usize) -> Bytes {
-        self.below(&format!("turn/{lane:02}"))
-    }
-
-    pub(super) fn dead(&self) -> Bytes {
-        self.below("dead/")
+        self.in_lane(lane_of(order_key), HINTS, &[&at_ms.to_be_bytes(), order_key])
     }
 
     pub(super) fn dead_letter(&self, number: u128) -> Bytes {
-        [&self.dead()[..], &number.to_be_bytes()].concat().into()
-    }
-
-    pub(super) fn old_delayed(&self) -> Bytes {
-        self.below("delayed/")
-    }
-
-    pub(super) fn crew(&self) -> Bytes {
-        self.below("crew/")
+        [&self.below("dead/")[..], &number.to_be_bytes()].concat().into()
     }
 
     pub(super) fn member(&self, worker: &str) -> Bytes {
         self.below(&format!("crew/member/{worker}"))
     }
 
-    pub(super) fn paused(&self) -> Bytes {
-        self.below("crew/paused")
-    }
-
     pub(super) fn stopped(&self, worker: &str) -> Bytes {
         self.below(&format!("stopped/{worker}"))
     }
 
-    /// Returns the lane of a key below [`Keys::jobs`].
-    pub(super) fn lane_at(&self, key: &[u8]) -> Option<usize> {
-        let digits = key.strip_prefix(&self.0[..])?.strip_prefix(b"jobs/")?.get(..2)?;
-        decimal(digits).map(|lane| lane as usize).filter(|lane| *lane < LANES)
+    pub(super) fn paused(&self) -> Bytes {
+        self.below("crew/paused")
     }
 
-    /// Interprets a key of [`Keys::everything`].
+    /// Splits a key below `jobs/` into its lane and the rest.
+    pub(super) fn lane_at<'a>(&self, key: &'a [u8]) -> Option<(usize, &'a [u8])> {
+        let (digits, rest) = key.strip_prefix(&self.0[..])?.strip_prefix(b"jobs/")?.split_at_checked(2)?;
+        let lane = str::from_utf8(digits).ok()?.parse().ok()?;
+        (lane < LANES).then_some((lane, rest))
+    }
+
     pub(super) fn slot(&self, key: &[u8]) -> Result<Slot, Error> {
         self.parse(key).ok_or_else(|| foreign(key))
     }
 
     fn parse(&self, key: &[u8]) -> Option<Slot> {
-        let rest = key.strip_prefix(&self.0[..])?;
-        if let Some(number) = rest.strip_prefix(b"dead/") {
-            return Some(Slot::Dead { number: u128::from_be_bytes(number.try_into().ok()?) });
+        let (lane, rest) = self.lane_at(key)?;
+        let after = |section: &str| rest.strip_prefix(section.as_bytes());
+        if let Some(mut rest) = after(RUNNING) {
+            let number = rest.try_get_u128().ok()?;
+            let worker = str::from_utf8(part(&mut rest)?).ok()?.to_owned();
+            return Some(Slot::Running { number, worker, order_key: Bytes::copy_from_slice(rest) });
         }
-
-        if let Some(rest) = rest.strip_prefix(b"delayed/") {
-            let (digits, rest) = rest.split_at_checked(DELAY_DIGITS)?;
-            let delay_ms = decimal(digits)?;
-            if rest.starts_with(b"/timer/") {
-                return Some(Slot::OldTimer);
-            }
-            let (version, index) = appended(rest.strip_prefix(b"/waiting/")?)?;
-            let timers = self.below(&format!("delayed/{delay_ms:0DELAY_DIGITS$}/timer/"));
-            let timer = WriteBatch::appended(timers, version, index.saturating_sub(1));
-            return Some(Slot::OldDelayed { due_ms: version.ms() + delay_ms, timer });
-        }
-
-        let lane = self.lane_at(key)?;
-        let rest = &rest["jobs/LL".len()..];
-        if let Some(mut rest) = rest.strip_prefix(b"-wake/") {
-            return Some(Slot::Hint { at_ms: rest.try_get_u64().ok()?, order_key: Bytes::copy_from_slice(rest) });
-        }
-        if let Some(mut rest) = rest.strip_prefix(b"-key/") {
+        if let Some(mut rest) = after(LINES) {
             let order_key = Bytes::copy_from_slice(part(&mut rest)?);
             let place = Place { due_ms: rest.try_get_u64().ok()?, number: rest.try_get_u128().ok()? };
             return (rest.is_empty() && lane_of(&order_key) == lane).then_some(Slot::Filed { order_key, place });
         }
-
-        let (inbox, rest) = rest.split_first()?;
-        let (version, index) = appended(rest)?;
-        match inbox {
-            b'/' => Some(Slot::Pushed { number: number_of(lane, false, version, index) }),
-            b'.' => Some(Slot::Scheduled { number: number_of(lane, true, version, index) }),
-            _ => None,
+        if let Some(mut rest) = after(HINTS) {
+            return Some(Slot::Hint { at_ms: rest.try_get_u64().ok()?, order_key: Bytes::copy_from_slice(rest) });
         }
+
+        let (version, index) = appended(after(SCHEDULED).or(after(PUSHED))?)?;
+        Some(Slot::Inbox { number: number_of(lane, after(SCHEDULED).is_some(), version, index) })
     }
 }
 
-fn decimal(digits: &[u8]) -> Option<u64> {
-    digits.iter().try_fold(0, |sum, digit| digit.is_ascii_digit().then(|| sum * 10 + u64::from(digit - b'0')))
-}
-
-fn appended(mut suffix: &[u8]) -> Option<(Version, u16)> {
+pub(super) fn appended(mut suffix: &[u8]) -> Option<(Version, u16)> {
     (suffix.len() == 10).then(|| (Version(suffix.get_u64()), suffix.get_u16()))
 }
 
@@ -264,13 +175,11 @@ fn length(part: &[u8]) -> [u8; 2] {
 /// Takes a length and that many bytes.
 fn part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = rest.try_get_u16().ok()?;
-    let (part, after) = rest.split_at_checked(length.into())?;
-    *rest = after;
-    Some(part)
+    rest.split_off(..length.into())
 }
 
 /// When a scheduled job is due: after the delay from its push, but not before the time.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Schedule {
     pub(super) delay_ms: u64,
     pub(super) at_ms: u64,
@@ -280,7 +189,7 @@ pub(super) struct Schedule {
 pub(super) fn new_value(schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<Bytes, Error> {
     limits::at_most("size in bytes of a job's order key", order_key.len(), ORDER_KEY_BYTES_MAX)?;
     limits::at_most("size in bytes of a job's body", body.len(), BODY_BYTES_MAX)?;
-    let header = schedule.map(|when| [&[SCHEDULED][..], &when.delay_ms.to_be_bytes(), &when.at_ms.to_be_bytes()].concat());
+    let header = schedule.map(|when| [&[SCHEDULED_HEADER][..], &when.delay_ms.to_be_bytes(), &when.at_ms.to_be_bytes()].concat());
     Ok(encode(&header.unwrap_or_default(), 0, order_key, "", body))
 }
 
@@ -290,92 +199,73 @@ fn encode(header: &[u8], failures: u32, order_key: &[u8], error: &str, body: &[u
     [header, &[PLAIN], &failures.to_be_bytes(), &length(order_key), order_key, &length(error), error, body].concat().into()
 }
 
-/// The state in a job's row.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum State {
-    /// The job may start this long after the row was written. The pause is 0 for a job that has never started.
-    Waiting { pause_ms: u64 },
-    /// The worker with this id has begun an attempt, which `Job::failures` does not count yet.
-    Running { worker: String },
-    /// The row stands in for a dead letter, to hold back its successors.
-    Blocking,
-}
-
 /// A job, with the key and version under which it is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Stored {
     pub(super) key: Bytes,
     pub(super) version: Version,
-    pub(super) slot: Slot,
+    pub(super) place: Place,
     pub(super) job: Job,
     pub(super) error: String,
-    pub(super) state: State,
     /// How many of the latest attempts in a row were lost with their workers.
     pub(super) losses: u8,
-    /// The time from which the job may start, if it is waiting. It is above 0.
-    pub(super) due_ms: u64,
+    /// A job that has started before may start again this long after its row was written.
+    pub(super) pause_ms: u64,
 }
 
 impl Stored {
-    /// Decodes the row of a job in any state and format.
+    /// Decodes the row of a job below `jobs/`.
     pub(super) fn read(keys: &Keys, row: &Row) -> Result<Self, Error> {
-        Self::decode(keys.slot(&row.key)?, row).ok_or_else(|| foreign(&row.key))
+        Self::decode(&keys.slot(&row.key)?, row).ok_or_else(|| foreign(&row.key))
     }
 
-    fn decode(slot: Slot, row: &Row) -> Option<Self> {
-        let mut rest = &row.value[..];
-        let format = |rest: &mut &[u8], format: u8| rest.try_get_u8().ok().filter(|found| *found == format);
-        let mut state = State::Waiting { pause_ms: 0 };
-        let mut losses = 0;
-        let (number, due_ms) = match &slot {
-            Slot::Pushed { number } | Slot::Dead { number } => (*number, version_in(*number).ms()),
-            // The job gets its number when it is adopted.
-            Slot::OldDelayed { due_ms, .. } => (0, *due_ms),
-            Slot::Scheduled { number } => {
-                format(&mut rest, SCHEDULED)?;
-                let delayed_ms = version_in(*number).ms().saturating_add(rest.try_get_u64().ok()?);
-                (*number, delayed_ms.max(rest.try_get_u64().ok()?))
+    fn decode(slot: &Slot, row: &Row) -> Option<Self> {
+        let place = match *slot {
+            Slot::Running { number, .. } => Place::started(number),
+            Slot::Filed { place, .. } => place,
+            Slot::Hint { .. } => return None,
+            Slot::Inbox { number } if number & SCHEDULED_BIT == 0 => return Self::plain(row, Place::pushed(number), &row.value),
+            Slot::Inbox { number } => {
+                let mut rest = row.value.strip_prefix(&[SCHEDULED_HEADER])?;
+                let delayed_ms = Place::pushed(number).due_ms.saturating_add(rest.try_get_u64().ok()?);
+                let due_ms = delayed_ms.max(rest.try_get_u64().ok()?);
+                return Self::plain(row, Place { due_ms, number }, rest);
             }
-            Slot::Filed { place, .. } => {
-                format(&mut rest, FILED)?;
-                losses = rest.try_get_u8().ok()?;
-                state = match rest.try_get_u8().ok()? {
-                    0 => State::Waiting { pause_ms: rest.try_get_u64().ok()? },
-                    1 => State::Running { worker: str::from_utf8(part(&mut rest)?).ok()?.to_owned() },
-                    2 => State::Blocking,
-                    _ => return None,
-                };
-                let pause_ms = if let State::Waiting { pause_ms } = state { pause_ms } else { 0 };
-                (place.number, if place.due_ms > 0 { place.due_ms } else { row.version.ms().saturating_add(pause_ms) })
-            }
-            Slot::Hint { .. } | Slot::OldTimer => return None,
         };
 
-        format(&mut rest, PLAIN)?;
-        let failures = rest.try_get_u32().ok()?;
+        let mut rest = row.value.strip_prefix(&[FILED_HEADER])?;
+        let losses = rest.try_get_u8().ok()?;
+        let pause_ms = rest.try_get_u64().ok()?;
+        Some(Self { losses, pause_ms, ..Self::plain(row, place, rest)? })
+    }
+
+    /// Decodes the part of a row's value that follows its header, if it has one.
+    pub(super) fn plain(row: &Row, place: Place, value: &[u8]) -> Option<Self> {
         // Copy the bytes, because each part would keep the buffer of its whole page alive.
         let copy = Bytes::copy_from_slice;
+        let mut rest = value.strip_prefix(&[PLAIN])?;
+        let failures = rest.try_get_u32().ok()?;
         let order_key = copy(part(&mut rest)?);
         let error = String::from_utf8_lossy(part(&mut rest)?).into_owned();
-        let job = Job { number, order_key, body: copy(rest), failures, attempt: None };
-        Some(Self { key: copy(&row.key), version: row.version, slot, job, error, state, losses, due_ms: due_ms.max(1) })
+        let job = Job { number: place.number, order_key, body: copy(rest), failures, attempt: None };
+        Some(Self { key: copy(&row.key), version: row.version, place, job, error, losses: 0, pause_ms: 0 })
     }
 
-    /// Returns the condition that the row is as it was read.
-    pub(super) fn unchanged(&self) -> WriteBatch {
-        WriteBatch::new().if_version(self.key.clone(), self.version)
+    /// Returns the time from which a job that is not running may start.
+    pub(super) fn due_ms(&self) -> u64 {
+        if self.place.due_ms > 0 { self.place.due_ms } else { self.version.ms().saturating_add(self.pause_ms) }
     }
 
-    /// Encodes the job as a filed one in the given state.
-    pub(super) fn filed_value(&self, state: &State) -> Bytes {
-        let header = |state: u8, rest: &[&[u8]]| [&[FILED, self.losses, state][..], &rest.concat()].concat();
-        let Job { failures, order_key, body, .. } = &self.job;
-        let with_job = |header: Vec<u8>| encode(&header, *failures, order_key, &self.error, body);
-        match state {
-            State::Waiting { pause_ms } => with_job(header(0, &[&pause_ms.to_be_bytes()])),
-            State::Running { worker } => with_job(header(1, &[&length(worker.as_bytes()), worker.as_bytes()])),
-            State::Blocking => encode(&header(2, &[]), *failures, order_key, "", b""),
-        }
+    /// Returns the write that deletes the row, unless it has been changed or deleted since it was read.
+    pub(super) fn removal(&self) -> WriteBatch {
+        WriteBatch::new().if_version(self.key.clone(), self.version).delete(self.key.clone())
+    }
+
+    /// Encodes the job as a filed or running one.
+    pub(super) fn filed_value(&self, pause_ms: u64) -> Bytes {
+        let header = [&[FILED_HEADER, self.losses][..], &pause_ms.to_be_bytes()].concat();
+        let (error, body) = if pause_ms == NEVER { ("", &[][..]) } else { (&*self.error, &self.job.body[..]) };
+        encode(&header, self.job.failures, &self.job.order_key, error, body)
     }
 
     pub(super) fn dead_value(&self) -> Bytes {
@@ -384,7 +274,7 @@ impl Stored {
 }
 
 /// Returns the error for a row that does not belong among a queue's keys.
-fn foreign(key: &[u8]) -> Error {
+pub(super) fn foreign(key: &[u8]) -> Error {
     let key = key::display(key);
     Reject::invalid(format!("`{key}` is not a job in a known format; delete it, or upgrade if a newer program has written it"))
         .into()

@@ -87,12 +87,12 @@ async fn makes_room(client: &Client, ops: &[Op<Bytes>]) -> Result<bool, Error> {
     }
 
     // A job that pushes further jobs does not drain its queue, and could grow the namespace without bound.
-    let pushes_jobs =
-        ops.iter().any(|op| matches!(op, Op::Append { slot, .. } if contains(slot, JOBS) || contains(slot, DELAYED_JOBS)));
+    let is_job = |key: &[u8]| contains(key, JOBS) || contains(key, DELAYED_JOBS);
+    let pushes_jobs = ops.iter().any(|op| matches!(op, Op::Append { slot, .. } if is_job(slot)));
     let mut counted = BTreeSet::new();
     let mut freed = 0;
     let mut is_enough_with = |row: Row| {
-        let allowance = if contains(&row.key, JOBS) && !pushes_jobs { FULL_JOB_GROWTH_BYTES_MAX } else { 0 };
+        let allowance = if is_job(&row.key) && !pushes_jobs { FULL_JOB_GROWTH_BYTES_MAX } else { 0 };
         if counted.insert(Bytes::copy_from_slice(&row.key)) {
             freed += row.key.len() + row.value.len() + FRAMING_BYTES + allowance;
         }
