@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use kontiki::access::Right;
-use kontiki::{ClientOptions, Level, Secret};
+use kontiki::{ClientOptions, Secret};
 use kontiki_tests::load::{self, Load};
 use kontiki_tests::processes::{Cluster, DEADLINE};
 use kontiki_tests::program;
@@ -80,7 +80,7 @@ async fn there_and_back(old: &Path) {
 
     let plain = Load::start_beside(&cluster).await;
     let others = OldClients::start(&cluster, old);
-    let old_level = level_risen(&plain.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
+    level_risen(&plain.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     roll(&mut cluster, &plain, &[1, 2, 3], ("KONTIKI_INSECURE", "1")).await;
     assert_eq!(run(&new, "", "doctor").await.out.matches("node-open").count(), 3);
 
@@ -108,11 +108,7 @@ async fn there_and_back(old: &Path) {
     assert_eq!(keyless.put("k", "v").await.expect_err("an old connection").kind(), kontiki::ErrorKind::Denied);
     cluster.node(2).start();
     cluster.node(2).says_often("the node is closed", 1).await;
-    // The first release has no error for denied access. It reports an invalid request, which also means that the write was
-    // not applied.
-    run(old, "", "put k v")
-        .await
-        .expect_failure(if old_level >= Level::ACCESS { 6 } else { 2 }, &["takes no caller without a key"]);
+    run(old, "", "put k v").await.expect_failure(6, &["takes no caller without a key"]);
     roll(&mut cluster, &load, &[1, 2, 3], ("KONTIKI_INSECURE", "")).await;
     assert!(!run(&new, secret.expose(), "doctor").await.out.contains("node-open"));
 

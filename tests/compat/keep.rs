@@ -61,120 +61,72 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     left::begin(&client).await;
 
     let level = progress::level_risen(&client, DEADLINE).await.expect("the level rises");
-    let has_ends = level >= Level::LEASES;
-    let has_namespaces = level >= Level::NAMESPACES;
-    if has_namespaces {
-        left::namespaces(&client).await;
-    }
+    left::namespaces(&client).await;
+    left::successor(&client).await;
+    pinned::begin(&client).await;
+    left::ends(&client, left::HALVES[0]).await;
+    let mut counted = vec![left::counters(&client, left::HALVES[0]).await];
 
-    let has_successor = level >= Level::CATCH_UP;
-    if has_successor {
-        left::successor(&client).await;
-    }
-
-    let has_pinned = level >= Level::PINNED;
-    if has_pinned {
-        pinned::begin(&client).await;
-    }
-    if has_ends {
-        left::ends(&client, left::HALVES[0]).await;
-    }
-
-    let mut counted = Vec::new();
-    if level >= Level::COUNTERS {
-        counted.push(left::counters(&client, left::HALVES[0]).await);
-    }
-
-    let has_revoked = level >= Level::HARDENING && backups.is_some();
+    let has_revoked = backups.is_some();
     if has_revoked {
         revoke(cluster.node(1), level).await;
     }
-
-    let adopted = if level >= Level::HARDENING { Some(left::adopted(&client).await) } else { None };
-    let is_checked = level >= Level::REPLICA_CHECKS;
-    if is_checked {
-        left::check(&client, cluster.nodes().len()).await;
-    }
+    let adopted = left::adopted(&client).await;
+    left::check(&client, cluster.nodes().len()).await;
 
     restart(&mut cluster).await;
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("full"), None).await;
     }
-    if has_ends {
-        left::ends(&client, left::HALVES[1]).await;
-    }
-
-    if level >= Level::COUNTERS {
-        counted.push(left::counters(&client, left::HALVES[1]).await);
-    }
-    if has_pinned {
-        pinned::end(&client).await;
-    }
-
-    let has_logins = level >= Level::LOGINS;
-    if has_logins {
-        pinned::logins(&client).await;
-    }
-
-    if level >= Level::WRITE_LIMITS {
-        left::raised_limits(&client).await;
-    }
+    left::ends(&client, left::HALVES[1]).await;
+    counted.push(left::counters(&client, left::HALVES[1]).await);
+    pinned::end(&client).await;
+    pinned::logins(&client).await;
+    left::raised_limits(&client).await;
     if level >= Level::KEPT_TTLS {
         left::strict(&client).await;
     }
 
     let mut left = Left {
-        has_logins,
-        has_ends,
-        has_namespaces,
-        has_pinned,
+        has_logins: true,
+        has_ends: true,
+        has_namespaces: true,
+        has_pinned: true,
         has_revoked,
-        has_successor,
+        has_successor: true,
         counted,
-        is_checked,
+        is_checked: true,
         ..left::end(&client, cluster.addrs(), sample::now_ms()).await
     };
 
-    left.requests.extend(adopted);
+    left.requests.push(adopted);
     if let Some(folder) = backups {
         backup(&cluster, &folder.join("incremental"), Some(&folder.join("full"))).await;
     }
 
-    finish(&client, level, &mut left).await;
+    finish(&client, &mut left).await;
     cluster.kill_all().await;
     (cluster, left)
 }
 
 /// Makes the last changes, which no backup holds.
-async fn finish(client: &Client, level: Level, left: &mut Left) {
-    if client.refresh_map().await.expect("a map").level >= Level::ACCESS {
-        client.add_user("kept", Some(DEADLINE)).await.expect("added");
-        client.grant("kept", [Right::Read.on_prefix("a/")]).await.expect("granted");
-    }
+async fn finish(client: &Client, left: &mut Left) {
+    client.add_user("kept", Some(DEADLINE)).await.expect("added");
+    client.grant("kept", [Right::Read.on_prefix("a/")]).await.expect("granted");
 
-    if level >= Level::FEW_PARTITIONS {
-        left::reasons(client).await;
-        left.has_reasons = true;
-    }
+    left::reasons(client).await;
+    left.has_reasons = true;
 
-    if client.map().level >= Level::SPLITS {
-        left::reshape(client).await;
-        left.is_reshaped = true;
-    }
+    left::reshape(client).await;
+    left.is_reshaped = true;
 
-    if left.is_checked {
-        left::check(client, left.addrs.len()).await;
-    }
-    if level >= Level::MEMBERSHIP {
-        left.readmitted = Some(left::membership(client).await);
-    }
+    left::check(client, left.addrs.len()).await;
+    left.readmitted = Some(left::membership(client).await);
 
-    if client.map().level >= Level::TRANSACTIONS {
-        // Leave a transaction lock, a commit decision and the outcome of an else branch in the store. None of them changes a row.
-        kontiki_tests::abandoned::prepare(client, "a/last", "c/last", "never").await.expect("prepared");
-        let failing = kontiki::WriteBatch::new().if_absent("b/last");
-        client.write_or_else(failing, kontiki::WriteBatch::new().delete("a/absent")).await.expect("written");
-    }
+    // Leave a transaction lock, a commit decision and the outcome of an else branch in the store. None of them changes a row.
+    kontiki_tests::abandoned::prepare(client, "a/last", "c/last", "never").await.expect("prepared");
+    let failing = kontiki::WriteBatch::new().if_absent("b/last");
+    client.write_or_else(failing, kontiki::WriteBatch::new().delete("a/absent")).await.expect("written");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki::{Client, ErrorKind, Level, Version, WriteBatch};
+use kontiki::{Client, ErrorKind, Level, WriteBatch};
 use kontiki_server::env::Env;
 use kontiki_server::offline::Survivor;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
@@ -80,12 +80,7 @@ async fn exceed_limits(client: &Client, level: Level) {
         client.write(batch).await.expect("written");
     }
 
-    if level < Level::WRITE_LIMITS {
-        let batch = WriteBatch::new().if_unchanged("b/many/", "b/many0", Version::MAX).put(REJECTED, "never");
-        assert_eq!(client.write(batch).await.expect_err("too many keys").kind(), ErrorKind::Invalid);
-    } else {
-        left::raised_limits(client).await;
-    }
+    left::raised_limits(client).await;
 
     if level >= Level::WHOLE_BATCHES {
         let batch = WriteBatch::new().delete_prefix("b/many/").put("b/erased", "never");
@@ -108,30 +103,23 @@ async fn fill(client: &Client, addrs: Vec<String>, level: Level) -> Left {
     let mut counted = Vec::new();
     for half in left::HALVES {
         left::ends(client, half).await;
-        if level >= Level::COUNTERS {
-            counted.push(left::counters(client, half).await);
-        }
+        counted.push(left::counters(client, half).await);
     }
 
     if level >= Level::KEPT_TTLS {
         left::strict(client).await;
     }
 
-    let adopted = if level >= Level::HARDENING { Some(left::adopted(client).await) } else { None };
-    let has_logins = level >= Level::LOGINS;
-    if has_logins {
-        pinned::logins(client).await;
-    }
+    let adopted = left::adopted(client).await;
+    pinned::logins(client).await;
 
     let mut left = left::end(client, addrs, sample::now_ms()).await;
-    left.requests.extend(adopted);
-    if level >= Level::REPLICA_CHECKS {
-        left::check(client, 3).await;
-    }
+    left.requests.push(adopted);
+    left::check(client, 3).await;
     assert!(client.split_at("a/d").await.expect("split").changed);
     kontiki_tests::abandoned::prepare(client, "a/last", "c/last", "never").await.expect("prepared");
 
-    Left { has_ends: true, has_namespaces: true, has_pinned: true, has_logins, counted, ..left }
+    Left { has_ends: true, has_namespaces: true, has_pinned: true, has_logins: true, counted, ..left }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,11 +7,11 @@
 //!   recipes     the tables and queues in `data`                                                 `make test-all`
 //!   upgrade     three nodes of the released program, under load, to the current one, and back   `make upgrade`
 //!   closing     enabling TLS and authentication under load, and back; also from a release       both
-//!   merge_down  32 partitions from before level 13 are upgraded, and merged under load          `make drill NAME=merge-down`
+//!   floor       clusters of older releases, stopped as a whole or refused node by node          `make drill NAME=floor`
 //!   keep        writes a new folder in `data`                                                   by hand
 //! ```
 //!
-//! `make upgrade`, `merge_down` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/internals/formats/README.md`
+//! `make upgrade`, `floor` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/internals/formats/README.md`
 //! describes how to add a folder.
 #![allow(
     clippy::disallowed_methods,
@@ -20,10 +20,10 @@
 )]
 
 mod closing;
+mod floor;
 mod keep;
 mod left;
 mod logged;
-mod merge_down;
 mod open;
 mod pinned;
 mod recipes;

@@ -15,7 +15,7 @@ use kontiki_server::{LogOptions, Node, NodeOptions};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::DEADLINE;
 use kontiki_tests::program;
-use kontiki_types::{Level, NodeId};
+use kontiki_types::{ErrorKind, Level, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::left::{self, Left};
@@ -124,6 +124,44 @@ async fn three_nodes_go_on_with_theirs() {
             nodes.push(start(release.data(id), id, moved.0[addr].clone(), &moved, left.made_ms).await);
         }
         hold(&nodes, left).await;
+        for node in nodes {
+            node.stop().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn below_the_floor_two_nodes_wait_unmarked_until_the_dead_third_is_removed() {
+    let is_tried = |release: &Release| ["level-01", "logged-4631c10"].contains(&release.name.as_str());
+    for release in Release::all("three.tar.gz").into_iter().filter(is_tried) {
+        let left = &release.left["three"];
+        let identities = || [1, 2].map(|id| std::fs::read(release.data(id).join("IDENTITY")).expect("readable"));
+        let before = identities();
+        let moved = Moved(left.addrs.iter().map(|addr| (addr.clone(), free_addr())).collect());
+        let mut nodes = Vec::new();
+        for (id, addr) in (1..=2).zip(&left.addrs) {
+            nodes.push(start(release.data(id), id, moved.0[addr].clone(), &moved, left.made_ms).await);
+        }
+
+        let client = nodes[0].client().with_timeout(DEADLINE);
+        let until = Instant::now() + DEADLINE;
+        while !nodes[0].ready(ASK_EVERY).await.expect_err("a member is missing").message().contains("start or remove") {
+            assert!(Instant::now() < until, "{:?}", nodes[0].status());
+        }
+        let refused = client.with_timeout(10 * ASK_EVERY).put("k", "v").await.expect_err("it is below the floor");
+        assert_eq!(refused.kind(), ErrorKind::Unavailable, "{refused}");
+        let route = nodes[0].held_map().partitions[1].route();
+        let refused = nodes[0].endpoint().open_session(route, DEADLINE).await.expect_err("an older client is refused too");
+        assert!(refused.to_string().contains("start or remove"), "{refused}");
+        assert_eq!(identities(), before);
+
+        // The removal is refused until the other two have opened all their replicas.
+        while let Err(error) = client.remove_node(NodeId(3), false).await {
+            assert!(Instant::now() < until, "{error}");
+            sleep(ASK_EVERY).await;
+        }
+        assert_eq!(left::rows(&client).await, left.rows, "{}", release.name);
+        reaches_the_newest_level(&nodes).await;
         for node in nodes {
             node.stop().await;
         }

@@ -36,10 +36,8 @@ const PARTITIONS: [u64; 4] = [1, 2, 3, 4];
 const ASK_EVERY: Duration = Duration::from_millis(50);
 /// The number of acknowledged writes to wait for at each stage of the upgrade.
 const WRITES: u64 = 300;
-/// The level of the releases that the applications are tried with. The first release has neither transactions nor leases.
-const APPLICATIONS_LEVEL: Level = Level(16);
 /// The exit code for errors in a data directory.
-const STORAGE: i32 = 5;
+pub(crate) const STORAGE: i32 = 5;
 
 /// Clients that run the released program: one continuous import, and a series of processes that put a row and read it back.
 pub(crate) struct OldClients {
@@ -132,7 +130,7 @@ impl<A: Application> Running<A> {
 }
 
 /// Starts three nodes of the released program.
-async fn released_cluster() -> Cluster {
+pub(crate) async fn released_cluster() -> Cluster {
     let mut cluster = Cluster::prepare(3, load::cuts());
     for id in 1..=3 {
         cluster.node(id).run_by(&released());
@@ -175,7 +173,7 @@ pub(crate) async fn led_by(load: &Load, id: u64) {
     load.writes(WRITES).await;
 }
 
-/// Returns the cluster level that each node reports. Nodes of the first release report none, which means level 1.
+/// Returns the cluster level that each node reports.
 async fn levels(client: &Client) -> Vec<Level> {
     let statuses = statuses(client).await.unwrap_or_else(|why| panic!("{why}"));
     statuses.values().map(|status| status.cluster_level).collect()
@@ -258,9 +256,6 @@ async fn applications_run_through_an_upgrade_and_a_rollback() {
     let mut cluster = released_cluster().await;
     let load = Load::start_light(&cluster).await;
     let old_level = level_risen(&load.client, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
-    if old_level < APPLICATIONS_LEVEL {
-        return println!("the applications need level {APPLICATIONS_LEVEL}, and this release has level {old_level}");
-    }
 
     let shop = Running::<Shop>::start(&load.client).await;
     let identity = Running::<Identity>::start(&load.client).await;

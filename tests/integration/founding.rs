@@ -173,22 +173,28 @@ fn a_cluster_that_is_wiped_and_created_again_refuses_what_its_predecessor_gave_o
 }
 
 #[test]
-fn a_cluster_with_an_older_first_member_keeps_the_id_that_older_programs_derive() {
-    for (nodes, older) in [(3, 1), (3, 3), (5, 5)] {
+fn a_cluster_begins_at_the_newest_level_that_all_its_first_members_know() {
+    for (nodes, held, expected) in [(3, 0, Level::NEWEST), (3, 1, Level::OLDEST), (5, 5, Level::OLDEST)] {
         // The builder creates the nodes' options in order but sets their ids afterwards, so identify the node by counting the
         // calls of this closure.
         let made = std::cell::Cell::new(0);
         let limit = move |options: &mut kontiki::NodeOptions| {
             made.set(made.get() + 1);
-            if made.get() == older {
-                options.level_max = Level::PINNED;
+            if made.get() == held {
+                options.level_max = Level::OLDEST;
             }
         };
-        Cluster::builder().seed(older).nodes(nodes).options(limit).run(|cluster| async move {
-            cluster.client().await?.put("k", "v").await?;
-            let members: Vec<_> = cluster.nodes().into_iter().zip(cluster.addresses()).collect();
-            let name = cluster.status(1)?.ok_or("it runs")?.cluster_name;
-            assert_eq!(cluster_id(&cluster)?, kontiki_server::cluster_id(&name, &members));
+        Cluster::builder().seed(held).nodes(nodes).options(limit).run(move |cluster| async move {
+            wipe_all(&cluster).await?;
+            cluster.restart_all().await;
+            let first = loop {
+                match cluster.status(2)?.map(|status| status.cluster_level) {
+                    Some(level) if level > Level::FIRST => break level,
+                    _ => sleep(Duration::from_millis(1)).await,
+                }
+            };
+            assert_eq!(first, expected);
+            cluster.ready().await?;
             Ok(())
         });
     }

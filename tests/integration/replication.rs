@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, KeyRange, Level, NamespaceChange, NamespaceId, NodeId, NodeState, PartitionMap, QuotaChange};
+use kontiki::{Client, ErrorKind, KeyRange, NamespaceChange, NamespaceId, NodeId, NodeState, PartitionMap, QuotaChange};
 use kontiki_tests::progress::level_risen;
 use tokio::time::sleep;
 
@@ -120,18 +120,6 @@ fn a_pinned_namespace_has_its_own_factor() {
         for node in cluster.nodes() {
             cluster.restart(node).await?;
             cluster.ready().await?;
-        }
-        Ok(())
-    });
-}
-
-#[test]
-fn nothing_changes_below_the_cluster_level() {
-    Cluster::builder().nodes(1).seed(5).options(|options| options.level_max = Level::REPLICA_CHECKS).run(|cluster| async move {
-        let client = cluster.client().await?;
-        for refused in [client.set_replicas(5).await, client.readmit("node-1:7601").await] {
-            let refused = refused.expect_err("an older program could not follow");
-            assert!(refused.to_string().contains("need cluster level 15"), "{refused}");
         }
         Ok(())
     });

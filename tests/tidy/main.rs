@@ -6,6 +6,7 @@
 //!   Cargo.toml of every crate ── dependencies   the layer table, the "never" list, pinned versions
 //!   crates/*/src              ── folders        the layers inside a crate
 //!                             ── cycles         no modules import each other
+//!                             ── levels         no cluster level below the floor is named
 //!   every .rs file            ── sources        confined dependencies, I/O interfaces (seams), file layout
 //!   cargo metadata, Cargo.lock── packages       licences, sources, banned packages, what a client compiles
 //!   tests/sim/planted/*.patch ── planted        each still applies, and is documented
@@ -26,6 +27,7 @@
 mod cycles;
 mod dependencies;
 mod folders;
+mod levels;
 mod modules;
 mod packages;
 mod planted;
@@ -127,6 +129,11 @@ fn each_big_dependency_has_one_home() {
 #[test]
 fn no_production_code_knows_that_it_is_simulated() {
     none(sources::check_simulation(&all_sources()));
+}
+
+#[test]
+fn no_code_compares_with_a_level_below_the_floor() {
+    none(levels::check_levels(&all_sources()));
 }
 
 #[test]

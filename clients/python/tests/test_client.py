@@ -136,9 +136,9 @@ def test_scanned_rows_and_adjacent_ranges_fit_the_limits_of_an_older_level():
                 tx.delete(row.key)
 
     def query(tx):
-        tx.put("total", str([tx.scan(f"cart/{number}/") for number in range(17)]))
+        tx.put("total", str([tx.scan(f"cart/{number}/") for number in range(1025)]))
 
-    with start_node("--level-max", "16") as node, Client(node.address, timeout=120) as client:
+    with start_node() as node, Client(node.address, timeout=120) as client:
         batch = Batch()
         for number in range(2000):
             batch.put(f"k/{number:04}", "")
@@ -146,7 +146,7 @@ def test_scanned_rows_and_adjacent_ranges_fit_the_limits_of_an_older_level():
 
         client.transact(body)
         assert not list(client.scan("k/"))
-        with pytest.raises(kv.InvalidError, match=r"below cluster level 17 .*`cart/`.* is 17, the limit is 16"):
+        with pytest.raises(kv.InvalidError, match=r"`cart/`.* is 1025, the limit is 1024"):
             client.transact(query)
 
 
@@ -175,7 +175,7 @@ def test_ranges_of_different_versions_count_once_and_miss_no_insert(width, monke
 
     runs = []
     with (
-        start_node("--level-max", "16") as node,
+        start_node() as node,
         Client(node.address, timeout=120) as db,
         Client(node.address, timeout=120) as other,
     ):

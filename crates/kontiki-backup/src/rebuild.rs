@@ -275,14 +275,9 @@ impl<'a> Rebuild<'a> {
 
     /// Gives namespaces their own replication factors. This comes last, because it makes the node split partitions.
     async fn set_namespace_replicas(&self) -> Result<(), Error> {
-        let is_possible = self.plan.level_max.is_none_or(|level| level >= Level::MEMBERSHIP);
         for Namespace { id, name, .. } in self.plan.namespaces.iter().filter(|namespace| namespace.gone_at_ms.is_none()) {
-            match self.plan.replication.namespaces.get(id) {
-                Some(replicas) if is_possible => self.client.set_namespace_replicas(name, Some(*replicas)).await?,
-                Some(replicas) => {
-                    self.plan.reporter.note(format!("{name} had {replicas} replicas, which needs a higher cluster level"))
-                }
-                None => {}
+            if let Some(replicas) = self.plan.replication.namespaces.get(id) {
+                self.client.set_namespace_replicas(name, Some(*replicas)).await?;
             }
         }
         Ok(())

@@ -370,9 +370,10 @@ fn with_scheme(address: String, is_tls_only: bool) -> String {
 
 /// Parses a cluster level that this program supports.
 pub fn level(typed: &str) -> Result<Level, String> {
-    let level = amounts::count(typed).ok().map(Level).filter(|level| (Level::FIRST..=Level::NEWEST).contains(level));
-    level
-        .ok_or_else(|| format!("give a level from {} to {}; `kontiki status` shows the present one", Level::FIRST, Level::NEWEST))
+    let level = amounts::count(typed).ok().map(Level).filter(|level| (Level::OLDEST..=Level::NEWEST).contains(level));
+    level.ok_or_else(|| {
+        format!("give a level from {} to {}; `kontiki status` shows the present one", Level::OLDEST, Level::NEWEST)
+    })
 }
 
 fn read<T>(given: Option<Given>, parser: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Failure> {

@@ -256,9 +256,8 @@ impl Router {
                 }
             };
 
-            if view.map.level < Level::ACCESS && call.on_behalf.as_ref().is_some_and(|callers| callers.is_limited()) {
-                // A node that predates access control would ignore the restriction to the user's permissions.
-                Box::pin(self.refresh_and_pause(call, view.generation, "acting as a user needs cluster level 3")).await?;
+            if view.map.level < Level::OLDEST && !call.works_below_floor {
+                Box::pin(self.await_floor(call)).await?;
                 continue;
             }
 

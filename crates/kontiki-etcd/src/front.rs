@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use kontiki_client::{Client, Io};
 use kontiki_types::namespace::NamespaceChange;
-use kontiki_types::{Error, ErrorKind, Level};
+use kontiki_types::{Error, ErrorKind};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -89,21 +89,8 @@ impl Front {
         if has_served {
             return Err(NamespaceChange::freed_name(name).into());
         }
-        let level = self.client.refresh_map().await?.level;
-        if level < Level::PINNED {
-            let needed = Level::PINNED;
-            let why = format!(
-                "pinned namespaces need cluster level {needed}, and the cluster is at {level}; `kontiki status` shows why"
-            );
-            return Err(Error::new(ErrorKind::Unavailable, why));
-        }
-        if level >= Level::HARDENING {
-            self.client.change_namespace(NamespaceChange::PinOnce { name: name.to_owned() }).await?;
-            return self.client.namespace(name).await;
-        }
-        // Below `Level::HARDENING`, the cluster does not remember former namespace names, so it cannot tell whether a namespace
-        // of this name has existed before.
-        self.client.pin_namespace(name).await
+        self.client.change_namespace(NamespaceChange::PinOnce { name: name.to_owned() }).await?;
+        self.client.namespace(name).await
     }
 
     /// Returns why all requests for keys are rejected, if they are.

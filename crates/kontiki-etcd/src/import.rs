@@ -280,7 +280,7 @@ impl Run<'_> {
         let mut bytes = 0;
         for of_one in changes.chunk_by(|one, next| one.modified == next.modified) {
             let size: usize = of_one.iter().map(Pair::size_bytes).sum();
-            if size > self.target.revision_bytes_max() || of_one.iter().any(|pair| self.target.check(pair).is_err()) {
+            if size > kontiki_types::limits::PINNED_CHANGE_BYTES_MAX || of_one.iter().any(|pair| Target::check(pair).is_err()) {
                 return Err(Break::Again(format!(
                     "revision {} changes {} keys with {size} bytes at once",
                     of_one[0].modified,

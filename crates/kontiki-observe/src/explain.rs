@@ -35,7 +35,7 @@ pub struct Explanation {
     /// How long the whole future took.
     pub took: Duration,
     /// The reports of the nodes that worked on the calls, in the order of their arrival. If there are more than 32, those with
-    /// the longest durations are kept. A node of an older release sends none.
+    /// the longest durations are kept.
     pub reports: Vec<CallReport>,
 }
 

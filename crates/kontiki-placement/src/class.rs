@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kontiki_types::partitioning::{BoundaryReason, Capacity, Figures, Hot};
-use kontiki_types::{Descriptor, KeyRange, Level, NodeId, PartitionId};
+use kontiki_types::{Descriptor, KeyRange, NodeId, PartitionId};
 
 use crate::limits::{LEASE_PERCENT_MAX, Limits};
 use crate::scale::Scale;
@@ -82,7 +82,7 @@ impl Classifier {
             let is_known = before.get(&descriptor.id).is_some_and(|known| known.range_epoch == range_epoch);
             let kept = if is_known { before.remove(&descriptor.id) } else { None };
             let mut known = kept.unwrap_or_else(|| {
-                let class = (!is_first_look).then(|| awaited(view, descriptor, &before));
+                let class = (!is_first_look).then(|| awaited(descriptor, &before));
                 Known { range_epoch, range: descriptor.range.clone(), class, ..Known::default() }
             });
 
@@ -193,7 +193,7 @@ impl Known {
 /// Returns the placeholder values for a partition whose range has changed and that has no measurements yet. A merged partition
 /// inherits the sum of its two parts' peak loads, so that it can merge with its next neighbour without being observed for another
 /// ten minutes.
-fn awaited(view: &View, descriptor: &Descriptor, before: &BTreeMap<PartitionId, Known>) -> Class {
+fn awaited(descriptor: &Descriptor, before: &BTreeMap<PartitionId, Known>) -> Class {
     let inherited = || {
         let left = before.get(&descriptor.id).filter(|left| left.range.start == descriptor.range.start)?;
         let rest = KeyRange::new(left.range.end.clone(), descriptor.range.end.clone());
@@ -202,7 +202,7 @@ fn awaited(view: &View, descriptor: &Descriptor, before: &BTreeMap<PartitionId, 
         let right = right.class.as_ref()?;
         Some((left.peak_load_us?.saturating_add(right.peak_load_us?), left.peak_apply_us.saturating_add(right.peak_apply_us)))
     };
-    let (peak_load_us, peak_apply_us) = inherited().filter(|_| view.map.level >= Level::FEW_PARTITIONS).unzip();
+    let (peak_load_us, peak_apply_us) = inherited().unzip();
     Class { is_awaited: true, peak_load_us, peak_apply_us: peak_apply_us.unwrap_or(0), ..Class::default() }
 }
 

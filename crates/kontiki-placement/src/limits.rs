@@ -1,7 +1,7 @@
 //! Derives the thresholds for splits and merges from the cluster's settings and its machines. Loads are in us of CPU time per
 //! second.
 //!
-//! From `Level::FEW_PARTITIONS` on, an `Auto` limit is *adaptive*: it scales with the nodes' disks and cores. This keeps
+//! An `Auto` limit is *adaptive*: it scales with the nodes' disks and cores. This keeps
 //! partitions few, because each additional partition makes write batches smaller and transactions more expensive. The `merges`
 //! module says how far below the limits two neighbours must be to be merged. The table lists the triggers of a split. "A node's
 //! mean" is the mean amount of data per node. If some disk is more than half full, the threshold is a quarter of that mean
@@ -25,14 +25,12 @@
 //!                1/8                                                                 1    (of the limit, 512 MiB)
 //! ```
 
-use kontiki_types::Level;
 use kontiki_types::partitioning::{BoundaryReason, PartitionSettings, SplitLimit};
 
 const GIB: u64 = 1024 * 1024 * 1024;
-/// The lowest `Auto` size limit. It is the fixed limit while nodes hold few replicas, and the floor of the adaptive limit. For
-/// balancing, this much data weighs as much as one additional replica.
+/// The lowest `Auto` size limit. For balancing, this much data weighs as much as one additional replica.
 pub(crate) const SIZE_BYTES: u64 = GIB / 2;
-/// The `Auto` load limit at cluster levels where it is not adaptive.
+/// The fixed load limit that stands in while the settings name none.
 const LOAD_US: u64 = 400_000;
 /// The highest adaptive size limit. It bounds the time that rebuilding a replica from a single sender takes.
 pub(crate) const CEILING_BYTES: u64 = 16 * GIB;
@@ -58,11 +56,6 @@ pub const CHANGES_MAX: usize = 4;
 /// No further split or merge starts while this many partitions are still completing one (`View::unsettled`).
 pub const RESHAPES_MAX: usize = 4;
 
-/// Returns whether a limit is adaptive (scales with the nodes' disks and cores) at this cluster level.
-pub(crate) fn is_adaptive(limit: SplitLimit, level: Level) -> bool {
-    limit == SplitLimit::Auto && level >= Level::FEW_PARTITIONS
-}
-
 /// Returns the CPU time available to a node, in us per second. A node that has not reported its cores counts as having one.
 pub(crate) fn processor_us(millicores: Option<u32>) -> u64 {
     millicores.filter(|millicores| *millicores > 0).map_or(CORE_US, |millicores| u64::from(millicores) * 1000)
@@ -72,11 +65,10 @@ pub(crate) fn processor_us(millicores: Option<u32>) -> u64 {
 /// or `None` if it is fixed. `calls_us` and `apply_us` are the partition's current measurements.
 pub fn adaptive_settings(
     mut settings: PartitionSettings,
-    level: Level,
     millicores: Option<u32>,
     (calls_us, apply_us): (u64, u64),
 ) -> Option<PartitionSettings> {
-    if !is_adaptive(settings.split_load, level) {
+    if settings.split_load != SplitLimit::Auto {
         return None;
     }
     let hot_us = processor_us(millicores) * BUSY_PERCENT / 100;

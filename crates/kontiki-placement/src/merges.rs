@@ -10,17 +10,17 @@
 //! Replica balancing skips the partitions in [`pairs`], so it cannot undo these moves.
 
 use kontiki_types::command::Route;
-use kontiki_types::{ClockKind, Descriptor, Level, PartitionId};
+use kontiki_types::{ClockKind, Descriptor, PartitionId};
 
 use crate::limits::{APPLY_US, LEASE_PERCENT_MAX, hot_load_us, least_split_bytes};
 use crate::probation::Probation;
-use crate::{CHANGES_MAX, Class, Step, View};
+use crate::{Class, Step, View};
 
 /// Returns the pairs of neighbours to merge, left and right. No partition is in two pairs. The result does not depend on
 /// transient conditions, such as a move in progress or a slow node.
 pub(crate) fn pairs(view: &View) -> Vec<(&Descriptor, &Descriptor)> {
     let mut pairs: Vec<(&Descriptor, &Descriptor)> = Vec::new();
-    if !view.settings.merge || !view.may_reshape {
+    if !view.settings.merge {
         return pairs;
     }
     let total_us = view.classes.values().map(peak_us).fold(0, u64::saturating_add);
@@ -68,11 +68,10 @@ fn belong_together(view: &View, left: &Descriptor, right: &Descriptor, total_us:
 }
 
 /// Merges a pair of partitions that are on the same nodes. If there is no such pair, moves one replica of a pair's right
-/// partition to a node of the left partition. From `Level::FEW_PARTITIONS` on, partitions can be large, so only one pair is
+/// partition to a node of the left partition. Partitions can be large, so only one pair is
 /// merged at a time, because a move copies all data of the right partition.
 pub(crate) fn merge(view: &View) -> Option<Step> {
-    let is_one_at_a_time = view.map.level >= Level::FEW_PARTITIONS;
-    if !view.is_time_to_repartition() || (is_one_at_a_time && (view.awaits_figures() || !view.unsettled.is_empty())) {
+    if !view.is_time_to_repartition() || view.awaits_figures() || !view.unsettled.is_empty() {
         return None;
     }
     let is_ready = |descriptor: &Descriptor| {
@@ -87,9 +86,8 @@ pub(crate) fn merge(view: &View) -> Option<Step> {
         let route = |descriptor: &Descriptor| Route { partition: descriptor.id, epoch: descriptor.epoch };
         return Some(Step::Merge { left: route(left), right: route(right) });
     }
-    let changing = view.map.partitions.iter().filter(|descriptor| descriptor.is_changing()).count();
-    let changes_max = if is_one_at_a_time { 1 } else { CHANGES_MAX };
-    pairs.first().filter(|_| changing < changes_max).and_then(|(left, right)| move_towards(view, &probation, left, right))
+    let is_steady = !view.map.partitions.iter().any(Descriptor::is_changing);
+    pairs.first().filter(|_| is_steady).and_then(|(left, right)| move_towards(view, &probation, left, right))
 }
 
 /// Moves one replica of `right` to a node of `left`. It prefers a move within a zone, and moves the leader's replica last. Nodes

@@ -57,10 +57,6 @@ impl LoadHistory {
         if !view.has_several_hosts() {
             return Pressure::Low;
         }
-        // A cluster level without splits has no measurements either.
-        if !view.may_reshape {
-            return Pressure::High;
-        }
 
         let load_us = self.total_us(view, figures);
         // One task runs all Raft groups of a node, so further cores do not raise the limit.

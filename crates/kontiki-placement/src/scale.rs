@@ -8,16 +8,14 @@ use kontiki_types::{Descriptor, NodeId, NodeState};
 
 use crate::View;
 use crate::limits::{
-    BALANCE_BYTES_MIN, BUSY_PERCENT, CEILING_BYTES, CORE_US, DISK_PARTS, Limits, SIZE_BYTES, hot_load_us, is_adaptive,
-    least_split_bytes, processor_us,
+    BALANCE_BYTES_MIN, BUSY_PERCENT, CEILING_BYTES, CORE_US, DISK_PARTS, Limits, SIZE_BYTES, hot_load_us, least_split_bytes,
+    processor_us,
 };
 
 /// The cluster-wide inputs from which each partition's limits are derived.
 pub(crate) struct Scale<'a> {
     view: &'a View,
     capacities: &'a BTreeMap<NodeId, Capacity>,
-    /// The number of replicas on each node.
-    holds: BTreeMap<NodeId, usize>,
     /// The adaptive size limit and the adaptive limit for merges.
     adaptive_bytes: ((u64, BoundaryReason), u64),
     least_processor_us: u64,
@@ -28,21 +26,20 @@ impl<'a> Scale<'a> {
     pub(crate) fn new(view: &'a View, capacities: &'a BTreeMap<NodeId, Capacity>, total_bytes: Option<u64>) -> Self {
         let least_processor_us = capacities.values().map(|node| processor_us(node.millicores)).min().unwrap_or(CORE_US);
         let adaptive_bytes = adaptive_bytes(view, capacities, total_bytes);
-        Self { view, capacities, holds: view.holds(), adaptive_bytes, least_processor_us }
+        Self { view, capacities, adaptive_bytes, least_processor_us }
     }
 
     pub(crate) fn limits(&self, of: &Descriptor) -> Limits {
         let settings = &self.view.settings;
-        let level = self.view.map.level;
-        let (split_bytes, merge_bytes) = if is_adaptive(settings.split_size, level) {
-            (Some(self.adaptive_bytes.0), self.adaptive_bytes.1)
-        } else {
-            (self.fixed_bytes(of).map(|bytes| (bytes, BoundaryReason::Size)), least_split_bytes(settings) / 8)
+        let (split_bytes, merge_bytes) = match settings.split_size {
+            SplitLimit::Auto => (Some(self.adaptive_bytes.0), self.adaptive_bytes.1),
+            SplitLimit::At(bytes) => (Some((bytes, BoundaryReason::Size)), bytes / 8),
+            SplitLimit::Off => (None, least_split_bytes(settings) / 8),
         };
         let leader = self.view.leaders.get(&of.id).and_then(|leader| self.capacities.get(leader));
         let processor_us = leader.map_or(self.least_processor_us, |node| processor_us(node.millicores));
         let hot_on = |processor_us: u64| {
-            if is_adaptive(settings.split_load, level) { processor_us * BUSY_PERCENT / 100 } else { hot_load_us(settings) }
+            if self.view.has_adaptive_load() { processor_us * BUSY_PERCENT / 100 } else { hot_load_us(settings) }
         };
         Limits {
             split_bytes,
@@ -50,19 +47,6 @@ impl<'a> Scale<'a> {
             processor_us,
             hot_us: hot_on(processor_us),
             least_hot_us: hot_on(self.least_processor_us),
-        }
-    }
-
-    fn fixed_bytes(&self, of: &Descriptor) -> Option<u64> {
-        let most_replicas = || of.replicas.iter().filter_map(|replica| self.holds.get(&replica.node)).max().copied();
-        match self.view.settings.split_size {
-            SplitLimit::Off => None,
-            SplitLimit::At(bytes) => Some(bytes),
-            SplitLimit::Auto => Some(match most_replicas().unwrap_or(0) {
-                ..32 => SIZE_BYTES,
-                32..128 => 4 * SIZE_BYTES,
-                _ => 16 * SIZE_BYTES,
-            }),
         }
     }
 }

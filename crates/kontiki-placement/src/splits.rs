@@ -37,7 +37,7 @@ pub(crate) fn by_factor(view: &View) -> Option<Step> {
 
 /// Returns the first of `boundaries` at which a partition has to be split, or `None` if the cluster can make no more splits.
 pub(crate) fn factor_boundary<'a>(view: &View, boundaries: &'a BTreeSet<Bytes>, descriptor: &Descriptor) -> Option<&'a Bytes> {
-    let may_split = view.may_reshape && view.map.partitions.len() < PARTITIONS_MAX as usize;
+    let may_split = view.map.partitions.len() < PARTITIONS_MAX as usize;
     let mut later = boundaries.range::<Bytes, _>((Bound::Excluded(&descriptor.range.start), Bound::Unbounded));
     later.next().filter(|at| may_split && descriptor.range.contains(at))
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kontiki_types::partitioning::{BoundaryReason, PartitionSettings};
+use kontiki_types::partitioning::{BoundaryReason, PartitionSettings, SplitLimit};
 use kontiki_types::replication::{self, odd};
 use kontiki_types::reshape::check_may_reshape;
 use kontiki_types::{Descriptor, NamespaceId, NodeId, NodeState, PartitionId, PartitionMap, Role};
@@ -96,8 +96,6 @@ pub struct View {
     /// The partitions that must not be split or merged now. Either they are frozen for a merge, or a responsive voter has no
     /// state yet or has not applied the latest split or merge.
     pub unsettled: BTreeSet<PartitionId>,
-    /// Whether the cluster level allows splits and merges.
-    pub may_reshape: bool,
     /// Sizes and loads, as smoothed by a [`Classifier`](crate::Classifier).
     pub classes: Classes,
 }
@@ -137,12 +135,12 @@ impl View {
 
     /// Returns whether the size limit is adaptive, meaning that it scales with the nodes' disks and data.
     pub(crate) fn has_adaptive_size(&self) -> bool {
-        limits::is_adaptive(self.settings.split_size, self.map.level)
+        self.settings.split_size == SplitLimit::Auto
     }
 
     /// Returns whether the load limit is adaptive, meaning that it scales with the nodes' CPU cores.
     pub(crate) fn has_adaptive_load(&self) -> bool {
-        limits::is_adaptive(self.settings.split_load, self.map.level)
+        self.settings.split_load == SplitLimit::Auto
     }
 
     /// Returns the weight of a partition's replica for balancing, which is 1, plus 1 for each 512 MiB of data.
@@ -181,7 +179,7 @@ impl View {
     pub(crate) fn is_time_to_repartition(&self) -> bool {
         let mut members = self.holders().into_iter().filter(|node| self.state(*node).is_member());
         let all_are_well = members.all(|node| self.alive.contains(&node) && !self.slow.contains(&node));
-        self.may_reshape && self.unsettled.len() < RESHAPES_MAX && all_are_well && !self.is_filling_a_node()
+        self.unsettled.len() < RESHAPES_MAX && all_are_well && !self.is_filling_a_node()
     }
 
     /// Returns whether replicas are being copied to a node that has fewer than half as many replicas as the fullest node.

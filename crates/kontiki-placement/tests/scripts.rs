@@ -19,7 +19,7 @@
 //!   unsettled ID ...             partitions that must not be split or merged now (replaces the former set)
 //!   tremble PERCENT              scales all sizes and loads
 //!   cut ID ...                   partitions that begin at a manual split key (replaces the former set)
-//!   settings [size=MIB|off] [load=MS|off] [merge=on|off] [level=old|new]
+//!   settings [size=MIB|off] [load=MS|off] [merge=on|off]   by default, size=512 load=400 merge=off
 //!   plan [looks=N]               the next step, after N rounds of measurements; by default, enough for smoothing to settle
 //!   settle                       executes steps until there is none, and prints each step and the outcome
 //!   decommission | remove | remove-by-force NODE   whether that is allowed, and if not, why
@@ -35,6 +35,7 @@ use std::path::Path;
 
 use goldenscript::{Command, Context, Runner};
 use kontiki_placement::{Classifier, Step, View, can_decommission, can_remove, plan};
+use kontiki_types::partitioning::SplitLimit;
 use kontiki_types::{Descriptor, KeyRange, NodeId, NodeInfo, NodeState, PartitionId, Role};
 
 use self::figures::Reports;
@@ -247,7 +248,9 @@ fn display(view: &View, step: &Step) -> String {
 
 fn check(name: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(name);
-    let mut story = Story { view: View { may_reshape: true, ..View::default() }, ..Story::default() };
+    let mut story = Story::default();
+    story.view.settings.split_size = SplitLimit::At(512 << 20);
+    story.view.settings.split_load = SplitLimit::At(400);
     goldenscript::run(&mut story, path).expect("the script runs");
 }
 

@@ -26,5 +26,5 @@ pub const EXPLANATION_METADATA: &str = "kontiki-explanation-bin";
 pub const TRACEPARENT_METADATA: &str = "traceparent";
 
 /// The maximum size in bytes of the response to a get or batch get on a stream of calls. A larger response is replaced by an error,
-/// so that it does not delay the other calls. Older nodes ignore it.
+/// so that it does not delay the other calls.
 pub const ROWS_BYTES_METADATA: &str = "kontiki-rows-bytes-max";

@@ -38,7 +38,6 @@ pub use base::etcd::EtcdOptions;
 pub use base::layout::IDENTITY_FILE;
 pub use base::options::{AdmissionOptions, LISTEN_ANYWHERE, NodeOptions};
 pub use base::security::SecurityOptions;
-pub use directory::cluster_ids::cluster_id;
 pub use directory::identity::Identity;
 pub use directory::offline;
 pub use start::builder::NodeBuilder;

@@ -55,7 +55,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::report::Timed;
 use crate::cluster::access::access_change;
-use crate::cluster::members::changes;
+use crate::cluster::members::{changes, floor};
 use crate::cluster::namespaces::{pinning, usage};
 use crate::state::admission::SMALL_ROWS_MAX;
 use crate::state::meters::InFlight;
@@ -80,6 +80,8 @@ pub(crate) struct Local {
     /// Whether only the node's own loops call this endpoint. They get the map before the node is verified, because they are what
     /// verifies a node that has moved.
     is_internal: bool,
+    /// Whether the current call is served although the cluster has not reached the floor.
+    works_below_floor: bool,
     /// The caller's limit on the response to a get. Rows beyond it are not delivered, and so are not charged to a quota.
     pub(crate) rows_bytes_max: u32,
 }
@@ -88,7 +90,15 @@ impl Local {
     /// An endpoint for this process.
     pub(crate) fn new(this: ThisNode) -> Self {
         let origin = Origin::EMBEDDED;
-        Self { this, origin, on_follower: false, is_unconfirmed: false, is_internal: false, rows_bytes_max: u32::MAX }
+        Self {
+            this,
+            origin,
+            on_follower: false,
+            is_unconfirmed: false,
+            is_internal: false,
+            works_below_floor: false,
+            rows_bytes_max: u32::MAX,
+        }
     }
 
     /// An endpoint for the node's own loops.
@@ -261,6 +271,9 @@ impl Local {
         }
 
         let since = Instant::now();
+        if !self.this.level.allows(Level::OLDEST) && !self.works_below_floor {
+            Box::pin(floor::admit(&self.this, within)).await?;
+        }
         if self.this.authorizer.lags_behind(&self.origin) {
             Box::pin(self.this.authorizer.catch_up(&self.origin)).await?;
         }
@@ -641,7 +654,8 @@ impl Endpoint for Local {
     }
 
     fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {
-        let local = self.clone();
+        // A cluster rises to the floor only once its dead members are removed, and those that have moved are found.
+        let local = Self { works_below_floor: true, ..self.clone() };
         let work = async move |local: &Self| {
             local.authorize("change_cluster", if matches!(change, ClusterChange::Join(_)) { Need::Node } else { Need::Admin })?;
             let joined =

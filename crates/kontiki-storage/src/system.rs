@@ -6,18 +6,22 @@
 //!   map/<id be>    one descriptor
 //!   node/<id be>   one node
 //!   level          the cluster level; if absent, the first level
-//!   access         the access rules without the users; if absent, no authentication (this and the next three: level 3)
+//!   access         the access rules without the users; if absent, no authentication
 //!   user/<name>    one user
 //!   audit          the number of the last audit row
 //!   audit/<n be>   one audit row
-//!   next-partition the id of the next split's child; if absent, one above the highest (this and the next two: level 6)
+//!   next-partition the id of the next split's child; if absent, one above the highest
 //!   partitioning   the settings for splits and merges; if absent, the defaults
 //!   cut/<key>      a split key that a user has requested, as an internal key; the value is empty
-//!   reason/<key>   why the cluster has split at this internal key, as the name of a `BoundaryReason` (level 13)
-//!   merge-unknown  `true` once an operator has allowed merges across boundaries that have neither key (level 13)
-//!   replicas/<id be>    the replication factor of a namespace that has its own (level 15)
-//!   readmitted/<id be>  a former member at whose address a node may return; the value is empty (level 15)
-//!   logins              whether etcd's authentication is enabled, and the key of its tokens (this and the next two: level 16)
+//!   reason/<key>   why the cluster has split at this internal key, as the name of a `BoundaryReason`
+//!   merge-unknown  `true` once an operator has allowed merges across boundaries that have neither key
+//!   replicas/<id be>    the replication factor of a namespace that has its own
+//!   readmitted/<id be>  a former member at whose address a node may return; the value is empty
+//!   namespace           the id of the next namespace
+//!   namespace/<id be>   one namespace
+//!   former-names        the freed names, with the namespaces that last had them, oldest first
+//!   former-pinned-names the former names of pinned namespaces, oldest first
+//!   logins              whether etcd's authentication is enabled, and the key of its tokens
 //!   logins/user/<name>  the password and the roles of one user
 //!   logins/role/<name>  the permissions of one role
 //! ```

@@ -22,7 +22,7 @@ use kontiki_server::{Node, NodeOptions};
 use kontiki_storage::disk::SimulatedDisk;
 use kontiki_storage::engine::MemoryEngine;
 use kontiki_types::partition::Incarnation;
-use kontiki_types::{Level, NodeId, NodeInfo, StoreId};
+use kontiki_types::{NodeId, NodeInfo, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -117,8 +117,6 @@ pub struct Host {
     who: Mutex<Who>,
     leap: tokio::sync::Notify,
     leap_ms: AtomicU64,
-    /// Whether each restart may simulate a different Kontiki release.
-    varies: AtomicBool,
 }
 
 /// The node identity that is stored on a machine's disks.
@@ -183,7 +181,6 @@ impl Host {
             who: Mutex::default(),
             leap: tokio::sync::Notify::new(),
             leap_ms: AtomicU64::new(0),
-            varies: AtomicBool::new(false),
             name,
         })
     }
@@ -192,7 +189,7 @@ impl Host {
     pub(crate) async fn live(self: Arc<Self>, env_of: impl FnOnce(&Arc<Self>, u64) -> Env) {
         let start = self.starts.fetch_add(1, Ordering::Relaxed) + 1;
         *self.refused.lock() = None;
-        let mut options = NodeOptions { level_max: self.level_of(start), ..self.options.clone() };
+        let mut options = self.options.clone();
         if let Some(join) = self.join.lock().clone() {
             options = NodeOptions { node_id: NodeOptions::default().node_id, members: Vec::new(), join, ..options };
         }
@@ -248,12 +245,6 @@ impl Host {
         self.leap.notify_one();
     }
 
-    /// Sets whether each later start may simulate an older Kontiki release, which supports fewer cluster levels (feature
-    /// versions). This mimics upgrades and downgrades. Otherwise, every start uses the current release.
-    pub fn vary_programs(&self, varies: bool) {
-        self.varies.store(varies, Ordering::Relaxed);
-    }
-
     /// Replaces the node's list of members by these addresses to join, from its next start on.
     pub fn join_through(&self, addrs: Vec<String>) {
         *self.join.lock() = Some(addrs);
@@ -290,17 +281,6 @@ impl Host {
     /// Sets the period of the node's replica checks in the background, from its next start on. Default a week.
     pub fn set_check_period(&self, period: Duration) {
         *self.check_period.lock() = period;
-    }
-
-    /// Returns the newest cluster level (feature version) that the node supports when its process starts for the `start`-th time.
-    /// Each start may simulate a different release.
-    fn level_of(&self, start: u64) -> Level {
-        if !self.varies.load(Ordering::Relaxed) {
-            return self.options.level_max;
-        }
-        let drawn =
-            Dice::of(self.seed.wrapping_add(start), "level").between(Level::FIRST.0.into(), self.options.level_max.0.into());
-        u32::try_from(drawn).map_or(Level::FIRST, Level::from)
     }
 
     /// Returns a copy of the disks. The process must not be running.

@@ -117,16 +117,17 @@ pub enum Command<B> {
 
 impl<B> Command<B> {
     /// Returns the cluster level that the command requires. No leader proposes the command while the cluster is below that level.
+    /// Below the floor, that leaves the commands of the first release, which are enough to remove members and raise the level.
     pub fn level(&self) -> Level {
         match self {
             Self::Writes { writes, .. } => writes.iter().map(Write::level).max().unwrap_or_default(),
-            Self::Steps { .. } => Level::TRANSACTIONS,
-            Self::Reshape(reshape) if matches!(**reshape, Reshape::Pin { .. }) => Level::PINNED,
-            Self::Reshape(_) => Level::SPLITS,
-            Self::Led { .. } => Level::LEASES,
-            Self::TrackEvictions { .. } | Self::AdoptSession { .. } => Level::HARDENING,
-            Self::Check(_) => Level::REPLICA_CHECKS,
-            Self::Raised { .. } => Level::WRITE_LIMITS,
+            Self::Steps { .. }
+            | Self::Reshape(_)
+            | Self::Led { .. }
+            | Self::TrackEvictions { .. }
+            | Self::AdoptSession { .. }
+            | Self::Check(_)
+            | Self::Raised { .. } => Level::OLDEST,
             Self::Strict { .. } => Level::KEPT_TTLS,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {
                 Level::FIRST

@@ -12,9 +12,12 @@
 //! down, the level cannot rise unless that member is removed. The level never falls. After the level has risen, the other nodes
 //! reject a node that runs an older program, with an error that names the node.
 //!
+//! A cluster serves only from [`Level::OLDEST`] on, the floor. Code may therefore use whatever the levels up to the floor have
+//! introduced, and they have no names here. An older cluster first rises to the floor, and all its calls wait for that.
+//!
 //! # How a feature adds a level
 //!
-//! 1. Add a constant below, one higher than the last, and set [`Level::NEWEST`] to it. Its comment lists what the level
+//! 1. Add a constant below, one higher than the floor, and set [`Level::NEWEST`] to it. Its comment lists what the level
 //!    introduces.
 //! 2. Return it from `level()` for the new variant of [`Command`](crate::Command), [`Op`](crate::Op) or
 //!    [`Condition`](crate::Condition). The proposer rejects commands that the cluster level does not allow yet, and callers retry
@@ -40,52 +43,11 @@ use serde::{Deserialize, Serialize};
 pub struct Level(pub u8);
 
 impl Level {
-    /// The commands and formats of the first release (commit d5c9ecd), which does not announce levels.
+    /// The level of a node that announces none, and of a data directory or map that records none. Every release reads its commands.
     pub const FIRST: Self = Self(1);
-    /// Nodes announce the level that they support, and a data directory records the level at which it was used.
-    pub const STATED: Self = Self(2);
+    /// The floor, which is the lowest level at which this program serves. It is the newest level of the previous release.
+    pub const OLDEST: Self = Self(17);
 
-    /// Users, grants and the audit log in the system partition, the file `ACCESS`, and calls on behalf of another caller.
-    pub const ACCESS: Self = Self(3);
-    /// Messages between nodes that batch the log appends, or the leadership checks, of many Raft groups; the file `MEMBERS`.
-    pub const BATCHED: Self = Self(4);
-    /// Transactions: `Command::Steps`, conditions on key ranges, conditions that compare versions, and the records of locks and
-    /// commit decisions.
-    pub const TRANSACTIONS: Self = Self(5);
-    /// Splits and merges: `Command::Reshape`, the records of a partition that is frozen for a merge and of the state inherited in
-    /// a split or merge, and the system keys for settings, split keys and the next partition id.
-    pub const SPLITS: Self = Self(6);
-    /// Watches and leases: their services, `Command::Led`, operations with a TTL or a lease, flags in rows, and the records
-    /// of the lease clock, leases, leased keys and keys with a TTL.
-    pub const LEASES: Self = Self(7);
-    /// Namespaces: their gRPC service, the namespace fields in requests and grants, their system keys, their part of the file
-    /// `ACCESS`, and splits at namespace boundaries.
-    pub const NAMESPACES: Self = Self(8);
-    /// Pinned (etcd-compatible) namespaces: their gRPC service, `Step::Pinned`, `Reshape::Pin`, and the records of etcd's
-    /// key-value pairs, revision history and members.
-    pub const PINNED: Self = Self(9);
-    /// Sessions that are valid in all partitions, leases that are checked across partitions, the purge of a deleted namespace's
-    /// leases, and the record of the former names of pinned (etcd-compatible) namespaces.
-    pub const HARDENING: Self = Self(10);
-    /// Paginated range deletes across partitions, and records of the version at which a lease was granted or a namespace took
-    /// over another namespace's name.
-    pub const CATCH_UP: Self = Self(11);
-    /// Atomic adds, puts that keep a key's TTL or lease, and the call that reads a key's remaining TTL.
-    pub const COUNTERS: Self = Self(12);
-    /// Adaptive split limits, which change the meaning of `auto` so that a partition is split only where that helps. Also the
-    /// system keys that record why each partition boundary exists, and the message with which followers request a read index.
-    pub const FEW_PARTITIONS: Self = Self(13);
-    /// Replica checks: `Command::Check`, the record of their progress, their gRPC calls, and the engine's file `RESET`.
-    pub const REPLICA_CHECKS: Self = Self(14);
-    /// Changes of the replication factor and readmission: their gRPC calls and system keys, and the file `READMITTED`.
-    pub const MEMBERSHIP: Self = Self(15);
-    /// Limits of pinned (etcd-compatible) namespaces: transactions and import steps beyond the default limits, the larger log
-    /// entries and messages that carry them, and the quota `total_bytes`.
-    pub const ETCD_LIMITS: Self = Self(16);
-    /// etcd's passwords and roles: their gRPC calls, their system keys, and their part of the file `ACCESS`.
-    pub const LOGINS: Self = Self(16);
-    /// Higher limits on the operations and conditions of one write, and `Command::Raised`.
-    pub const WRITE_LIMITS: Self = Self(17);
     /// The authority of a token's key, in its user's record, in the file `ACCESS` and in backups.
     pub const TOKEN_AUTHORITIES: Self = Self(18);
     /// Backups that hold the time that a key has left. Older programs take it for a difference from the key's full TTL.
@@ -102,6 +64,16 @@ impl Level {
     pub const SAVED_SETTINGS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
+
+    /// Says why a cluster at this level, which is below the floor, does not serve.
+    #[doc(hidden)]
+    pub fn below_floor(self) -> String {
+        format!(
+            "the cluster is at level {self}, and serves this version from level {} on; run this version on all members, and start \
+             or remove those that are down; `kontiki status` shows which",
+            Self::OLDEST
+        )
+    }
 }
 
 /// A node that announces no level supports only the first level.

@@ -6,7 +6,7 @@ mod validation;
 #[doc(hidden)]
 pub use self::prefix::at_most_under;
 #[doc(hidden)]
-pub use self::validation::{DELETED_KEYS, check_unraised};
+pub use self::validation::DELETED_KEYS;
 pub use self::validation::{
     batch_get_bytes, check_batch_get_answer, check_key, check_range, check_read, check_read_ranges, check_split_key, check_txn,
     check_user_key, check_value, check_watched, check_write,
@@ -32,16 +32,12 @@ pub const CONDITION_RAISED_RANGES_MAX: usize = 1024;
 /// takes about 160 ms during apply. Deleted keys are scanned too, but cannot count towards the limit, because replicas drop them at
 /// different times. This limit is part of the replicated format.
 pub const CONDITION_KEYS_MAX: usize = CONDITION_RANGES_MAX * CONDITION_RANGE_KEYS_MAX;
-/// Takes the place of [`WRITE_RAISED_OPS_MAX`] below cluster level 17.
-pub const WRITE_OPS_MAX: usize = 4096;
-/// Takes the place of [`WRITE_RAISED_CONDITIONS_MAX`] below cluster level 17.
-pub const WRITE_CONDITIONS_MAX: usize = 1024;
 /// The maximum number of partitions in one transaction. Each further partition makes the transaction more likely to fail.
 pub const TXN_PARTITIONS_MAX: usize = 64;
-/// Takes the place of [`CONDITION_RAISED_RANGES_MAX`] below cluster level 17.
+/// Takes the place of [`CONDITION_RAISED_RANGES_MAX`] in the replay of entries from below cluster level 17.
 pub const CONDITION_RANGES_MAX: usize = 16;
-/// The maximum number of live keys that one range condition covers in one partition below cluster level 17. At every level, it
-/// applies to a range that the write also deletes, so that such a delete is never partial.
+/// The maximum number of live keys that one range condition covers in one partition, in the replay of entries from below
+/// cluster level 17. It always applies to a range that the write also deletes, so that such a delete is never partial.
 pub const CONDITION_RANGE_KEYS_MAX: usize = 4096;
 /// The maximum total size of a transaction's pending rows and locks in one partition. They are stored as one record, which must
 /// fit in one message of a Raft snapshot.
@@ -208,7 +204,7 @@ pub const LINK_ANSWERS_MAX: usize = 1024;
 /// another group's work.
 pub const SHARED_BYTES_MAX: usize = 128 * 1024;
 /// The maximum size of an encoded log entry accepted from a peer or from disk: the largest change to an etcd-compatible
-/// namespace, its framing, and slack. Below cluster level 16, no entry exceeds `MESSAGE_BYTES_MAX`.
+/// namespace, its framing, and slack.
 pub const LOG_RECORD_BYTES_MAX: usize = PINNED_CHANGE_BYTES_MAX + 1024 * 1024;
 /// The maximum size of a gRPC message between nodes: a nearly full `AppendEntries` request, plus the largest log entry, plus
 /// framing.
@@ -307,8 +303,8 @@ pub const PINNED_RAISED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// request is larger in the log, where each single key counts as a range with two bounds. This limit is part of the replicated
 /// format.
 pub const PINNED_CHANGE_BYTES_MAX: usize = PINNED_RAISED_BYTES_MAX + 8 * 1024 * 1024;
-/// The maximum size of a key in a pinned (etcd-compatible) namespace. Below cluster level 16, it is also the maximum payload size
-/// of an etcd transaction in the Raft log.
+/// The maximum size of a key in a pinned (etcd-compatible) namespace. It is also the payload size above which an etcd
+/// transaction in the Raft log counts as raised.
 pub const PINNED_REQUEST_BYTES_MAX: usize = REQUEST_BYTES_MAX;
 /// The maximum total number of items in the repeated fields of one etcd request, checked before the request is decoded. A node
 /// with a raised limit on operations allows three items per allowed operation instead, if that total is higher.
@@ -316,9 +312,6 @@ pub const PINNED_ITEMS_MAX: usize = 48 * 1024;
 /// The maximum total size of the key-value pairs that one call on a pinned (etcd-compatible) namespace reads into memory. It is
 /// half of the response size that etcd's clients accept.
 pub const PINNED_ANSWER_BYTES_MAX: usize = 1024 * 1024 * 1024;
-/// The maximum size of one batch of an import into a pinned (etcd-compatible) namespace below cluster level 16. Below that level,
-/// each imported key-value pair must later fit by itself in a response of `ANSWER_BYTES_MAX`.
-pub const PINNED_IMPORT_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64 * 1024;
 /// The maximum number of leases plus leased keys in a pinned (etcd-compatible) namespace. They are kept in memory.
 pub const PINNED_LEASED_MAX: usize = 4 * 1024 * 1024;
 /// The maximum total size of the leased keys in a pinned (etcd-compatible) namespace.

@@ -63,7 +63,7 @@ pub struct Quotas {
     pub weight: u32,
     /// For a pinned (etcd-compatible) namespace, the limit on the total size of its keys and values together with their
     /// uncompacted history, in bytes. Once the namespace reaches this size, puts are rejected until the history is compacted. The
-    /// field requires cluster level 16, and is stored after the namespace's other fields.
+    /// field is stored after the namespace's other fields.
     #[serde(skip, default = "unlimited")]
     #[doc(alias = "quota_backend_bytes")]
     pub total_bytes: u64,
@@ -190,7 +190,7 @@ pub struct Namespace {
     ///
     /// This version is higher than all versions of the name's previous owner, and no higher than any version that callers get
     /// from this namespace afterwards. Callers that select the namespace by name may not use an older version or session. The
-    /// field requires cluster level 11, and is stored after the other fields.
+    /// field is stored after the other fields.
     #[serde(skip)]
     pub named_at: Version,
 }

@@ -78,7 +78,7 @@ impl SettingsChange {
         Self { split_load: Some(limit), ..self }
     }
 
-    /// Switches automatic merges on or off. From cluster level 13 on, a change that does nothing but switch merges on has a
+    /// Switches automatic merges on or off. A change that does nothing but switch merges on has a
     /// second effect: merges then treat partition boundaries of [unknown](BoundaryReason::Unknown) origin like those from
     /// automatic splits.
     pub fn merge(self, is_on: bool) -> Self {
@@ -121,7 +121,7 @@ pub struct ReplicaReport {
     pub seal: Option<Seal>,
     /// The size and load. Only a leader that has measured them for the partition's current range reports them.
     pub figures: Option<Figures>,
-    /// The resources of the node. `None` if it runs an older Kontiki release.
+    /// The resources of the node.
     pub capacity: Option<Capacity>,
     /// The reason for each boundary between user partitions, keyed by the first internal key after the boundary. Only the leader
     /// of the system partition sets this field, in its report on the system partition.
@@ -236,8 +236,7 @@ pub struct Figures {
     pub hot: Option<Hot>,
     /// Whether writes go to the end of the key range. If so, a split should give the left half to the new partition.
     pub writes_at_end: bool,
-    /// The size on disk including old versions, but at least `size_bytes`. `None` if the leader runs an older release, which
-    /// reports none of the following fields either.
+    /// The size on disk including old versions, but at least `size_bytes`.
     pub stored_bytes: Option<u64>,
     /// A candidate split key: an internal key near the middle of the data on disk, if at least a fifth of the data is on each
     /// side.

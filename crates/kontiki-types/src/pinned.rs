@@ -10,10 +10,9 @@ use serde::{Deserialize, Serialize};
 
 pub use self::txn::{Block, Compare, Delete, Field, Op, OpReply, Order, Page, Put, Range, Relation, Target, Txn, TxnReply};
 use crate::limits::{
-    PINNED_CHANGE_BYTES_MAX, PINNED_IMPORT_BYTES_MAX, PINNED_MEMBER_BYTES_MAX, PINNED_RAISED_BYTES_MAX, PINNED_REQUEST_BYTES_MAX,
-    at_most,
+    PINNED_CHANGE_BYTES_MAX, PINNED_MEMBER_BYTES_MAX, PINNED_RAISED_BYTES_MAX, PINNED_REQUEST_BYTES_MAX, at_most,
 };
-use crate::{KeyRange, Level, NodeId, Reject, RequestId};
+use crate::{KeyRange, NodeId, Reject, RequestId};
 
 /// An etcd revision, which counts the changes to a namespace. It serves as the partition's clock and as the version of its rows.
 pub type Revision = i64;
@@ -203,15 +202,6 @@ impl Change {
                 at_most("bytes of one step of an import", self.size_bytes(), PINNED_CHANGE_BYTES_MAX)
             }
             _ => Ok(()),
-        }
-    }
-
-    /// Returns the cluster level that the change requires.
-    pub(crate) fn level(&self) -> Level {
-        match self {
-            Self::Txn(txn) => txn.level(),
-            Self::Import(_) if self.size_bytes() > PINNED_IMPORT_BYTES_MAX => Level::ETCD_LIMITS,
-            _ => Level::PINNED,
         }
     }
 }

@@ -85,11 +85,11 @@ pub struct NodeProblems {
     pub backup_ms: u64,
     /// The time of the newest scheduled backup that was found equal to the cluster, or 0.
     pub backup_proven_ms: u64,
-    /// The links to the members that the node has pinged. Older releases report none.
+    /// The links to the members that the node has pinged.
     pub links: BTreeMap<NodeId, PeerLink>,
     /// The age in ms of the latest unplanned elections in which the node has taken part, by partition and term.
     pub elections: BTreeMap<(PartitionId, u64), u64>,
-    /// The time from which the node's certificate should be replaced. Older releases report none.
+    /// The time from which the node's certificate should be replaced.
     pub certificate_due_ms: Option<u64>,
 }
 

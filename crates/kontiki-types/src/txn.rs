@@ -190,19 +190,12 @@ pub enum Step<B> {
 }
 
 impl<B> Step<B> {
-    /// The cluster level that introduced this kind of step.
+    /// Returns the cluster level that the step requires.
     pub fn level(&self) -> Level {
         match self {
             Self::Write(write) => write.level(),
-            Self::Txn(_, step) if matches!(**step, TxnStep::PreparePage { .. } | TxnStep::CommitPage(_)) => Level::CATCH_UP,
-            Self::Ends(_, step) if matches!(**step, EndStep::TrackGrants | EndStep::Superseded { .. }) => Level::CATCH_UP,
-            Self::Ends(_, step) if matches!(**step, EndStep::Purge { .. }) => Level::HARDENING,
-            Self::Txn(_, step) => {
-                let own = if step.leases().is_some() { Level::HARDENING } else { Level::TRANSACTIONS };
-                step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(own, Level::max)
-            }
-            Self::Ends(..) => Level::LEASES,
-            Self::Pinned(step) => step.change.level(),
+            Self::Txn(_, step) => step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(Level::OLDEST, Level::max),
+            Self::Ends(..) | Self::Pinned(_) => Level::OLDEST,
         }
     }
 

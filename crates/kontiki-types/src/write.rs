@@ -176,22 +176,31 @@ impl<B> Condition<B> {
         matches!(self, Self::Unchanged { .. })
     }
 
-    /// Returns the cluster level that introduced this condition.
+    /// Returns the cluster level that this condition requires.
     pub fn level(&self) -> Level {
         match self {
             Self::Exists { .. } | Self::Absent { .. } | Self::VersionIs { .. } | Self::ValueIs { .. } => Level::FIRST,
-            Self::VersionAbove { .. } | Self::VersionBelow { .. } | Self::Unchanged { .. } => Level::TRANSACTIONS,
+            Self::VersionAbove { .. } | Self::VersionBelow { .. } | Self::Unchanged { .. } => Level::OLDEST,
         }
     }
 }
 
 impl<B> Op<B> {
-    /// Returns the cluster level that introduced this operation.
+    /// Returns whether this is a put without a TTL or a lease, a delete or a range delete.
+    pub fn is_plain(&self) -> bool {
+        matches!(self, Self::Put { .. } | Self::Delete { .. } | Self::DeleteRange { .. })
+    }
+
+    /// Returns the cluster level that this operation requires.
     pub fn level(&self) -> Level {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::DeleteRange { .. } => Level::FIRST,
-            Self::PutFor { .. } | Self::Append { .. } | Self::Grant { .. } | Self::End { .. } => Level::LEASES,
-            Self::Add { .. } | Self::PutKeepingTtl { .. } => Level::COUNTERS,
+            Self::PutFor { .. }
+            | Self::Append { .. }
+            | Self::Grant { .. }
+            | Self::End { .. }
+            | Self::Add { .. }
+            | Self::PutKeepingTtl { .. } => Level::OLDEST,
             Self::Touch { .. } => Level::TOUCH,
         }
     }

@@ -9,9 +9,9 @@ use kontiki::testing::{Cluster, Machine, Outcome};
 use kontiki::{
     AddRefusal, Branch, Bytes, ErrorKind, Increment, Level, OpResult, QuotaChange, Ttl, WatchOptions, WriteBatch, WriteReply,
 };
+use kontiki_proto::error;
 use kontiki_proto::v1::leases_client::LeasesClient;
 use kontiki_proto::v1::{self, op::Op};
-use kontiki_proto::{convert, error};
 use kontiki_types::RequestId;
 use prost::Message as _;
 use tokio::time::sleep;
@@ -231,21 +231,8 @@ fn a_touch_replaces_the_expiry_and_revives_nothing() {
 
 #[test]
 fn a_cluster_below_level_18_refuses_a_touch() {
-    Cluster::builder().nodes(1).options(|options| options.level_max = Level::WRITE_LIMITS).run(|cluster| async move {
+    Cluster::builder().nodes(1).options(|options| options.level_max = Level::OLDEST).run(|cluster| async move {
         refused(cluster.client().await?.touch("a", SECOND).await, ErrorKind::Unavailable, "*need cluster level 18*");
-        Ok(())
-    });
-}
-
-#[test]
-fn a_cluster_below_level_12_refuses_the_client() {
-    Cluster::builder().options(|options| options.level_max = Level::CATCH_UP).run(|cluster| async move {
-        let client = cluster.client().await?;
-        let why = "*need cluster level 12*";
-        refused(client.add("a", 1).await, ErrorKind::Unavailable, why);
-        refused(client.write(WriteBatch::new().put_keeping_ttl("a", "")).await, ErrorKind::Unavailable, why);
-        refused(client.ttl("a").await, ErrorKind::Unavailable, why);
-        assert_eq!(client.get("a").await?, None);
         Ok(())
     });
 }
@@ -256,22 +243,6 @@ fn write(ops: impl IntoIterator<Item = Op>) -> v1::WriteRequest {
 
 fn add(key: &'static str, delta: i64) -> Op {
     Op::Add(v1::AddOp { key: key.into(), delta, min: None, max: Some(9), ttl_ms: Some(3_600_000) })
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_below_level_12_refuses_a_routed_add() -> Outcome {
-    let folder = tempfile::tempdir()?;
-    let (node, mut kv) = start(folder.path(), Level::CATCH_UP).await?;
-    let session = kv.open_session(v1::OpenSessionRequest::default()).await?.into_inner().session;
-    let route = Some(convert::route_to(node.client().refresh_map().await?.partitions[1].route()));
-    let request_id = Some(v1::RequestId { session, sequence: 1, acknowledged_below: 0 });
-    for other in ["b", "z"] {
-        let request = v1::WriteRequest { route, request_id, ..write([add("a", 1), add(other, 1)]) };
-        let status = kv.write(request).await.expect_err("refused");
-        assert!(status.message().contains("needs cluster level 12"), "{status}");
-    }
-    node.stop().await;
-    Ok(())
 }
 
 /// The fields of `google.rpc.ErrorInfo` that a thin client reads.
@@ -292,7 +263,7 @@ fn info(status: &Status) -> ErrorInfo {
 async fn plain_grpc_has_results_reasons_ttls_and_clocks() -> Outcome {
     use v1::op_result::Result::{Add, DeleteRange, Put};
     let folder = tempfile::tempdir()?;
-    let (node, mut kv) = start(folder.path(), Level::NEWEST).await?;
+    let (node, mut kv) = start(folder.path()).await?;
     let text = Op::PutKeepingTtl(v1::PutOp { key: "b".into(), value: "text".into() });
     let absent = kv.write(write([text.clone()])).await.expect_err("there is no TTL to keep");
     assert_eq!(info(&absent).reason, "CONDITION_FAILED");

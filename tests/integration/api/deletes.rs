@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki::limits::DELETE_RANGE_KEYS_MAX;
 use kontiki::recipes::{Lock, Queue};
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, Error, ErrorKind, Level, ScanOptions, WriteBatch};
+use kontiki::{Client, Error, ErrorKind, ScanOptions, WriteBatch};
 use kontiki_proto::v1::{self, op::Op, op_result};
 use tokio::time::timeout;
 use tonic::Code;
@@ -110,7 +110,7 @@ fn an_empty_bound_deletes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_grpc_deletes_part_of_a_range_only_on_request() -> Outcome {
     let folder = tempfile::tempdir()?;
-    let (node, mut kv) = start(folder.path(), Level::NEWEST).await?;
+    let (node, mut kv) = start(folder.path()).await?;
     fill(&node.client()).await?;
     let range = |paged| Op::DeleteRange(v1::DeleteRangeOp { start: "k/".into(), end: "k0".into(), paged, unbounded: false });
     let endless = Op::DeleteRange(v1::DeleteRangeOp { start: "k/4".into(), ..Default::default() });

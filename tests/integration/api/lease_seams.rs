@@ -5,9 +5,7 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use futures::future::join_all;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{
-    Client, Error, ErrorKind, LeaseId, Level, NamespaceChange, NodeId, QuotaChange, ScanOptions, WatchOptions, WriteBatch,
-};
+use kontiki::{Client, Error, ErrorKind, LeaseId, NamespaceChange, NodeId, QuotaChange, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_storage::system::partitioning::put_cut;
 use kontiki_types::lease::Life;
 use kontiki_types::read::ReadData;
@@ -365,7 +363,7 @@ fn a_merge_is_refused_at_once_if_it_would_leave_too_little_room_for_leases() {
 /// The ways in which a replica becomes leader after it has lost track of the lease clock, which measures TTLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Succession {
-    /// Leadership is transferred to the replica immediately, in a cluster that is not fully upgraded.
+    /// Leadership is transferred to the replica immediately.
     Transfer,
     /// Both followers restart, one after the other, and then the leader crashes.
     Election,
@@ -378,8 +376,7 @@ enum Succession {
 #[test]
 fn a_lease_gets_no_time_back_while_one_replica_has_kept_counting() {
     for succession in [Succession::Transfer, Succession::Election, Succession::AfterIsolation, Succession::OldLeader] {
-        let level = if succession == Succession::Transfer { Level::PINNED } else { Level::NEWEST };
-        Cluster::builder().options(move |options| options.level_max = level).run(move |cluster| async move {
+        Cluster::builder().run(move |cluster| async move {
             let it = plain(&cluster).await?;
             sleep(5 * SECOND).await;
             it.write(vec![it.grant((9, "a"), HOUR_MS)]).await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, KeyRange, Level, NamespaceChange, PartitionId, QuotaChange, Quotas, WriteBatch};
+use kontiki::{Client, ErrorKind, NamespaceChange, PartitionId, QuotaChange, Quotas, WriteBatch};
 use tokio::time::{Instant, sleep};
 
 use super::case::refused;
@@ -147,28 +147,6 @@ fn a_busy_node_is_shared_by_weight_and_not_by_the_number_of_callers() {
         sleep(3 * SECOND).await;
         let alone = load(&noisy, 60).await;
         assert!(alone > 30.0 * of_quiet, "{alone} a second alone, {of_quiet} of one caller");
-        Ok(())
-    });
-}
-
-#[test]
-fn below_level_13_a_busy_namespace_gets_a_partition_of_its_own_and_the_others_share() {
-    Cluster::builder().options(|options| options.level_max = Level::COUNTERS).within(600 * SECOND).run(|cluster| async move {
-        let client = cluster.client().await?;
-        let mut all = Vec::new();
-        for name in ["a", "busy", "c", "d"] {
-            all.push(client.create_namespace(name, QuotaChange::default()).await?);
-        }
-        for _ in 0..400 {
-            all[1].put("k", vec![0; 400_000]).await?;
-            if client.refresh_map().await?.partitions.len() == 4 {
-                break;
-            }
-            sleep(SECOND / 10).await;
-        }
-        sleep(5 * SECOND).await;
-        let map = client.refresh_map().await?;
-        assert_eq!((map.partitions.len(), &map.partitions[2].range), (4, &KeyRange::namespace(all[1].namespace_id())));
         Ok(())
     });
 }

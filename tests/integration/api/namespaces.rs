@@ -1,18 +1,13 @@
-//! Tests namespaces from creation until their keys are purged: in simulated clusters, in a mixed-version cluster, and over
-//! plain gRPC.
+//! Tests namespaces from creation until their keys are purged: in simulated clusters, and over plain gRPC.
 
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kontiki::access::Right;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, Level, NamespaceChange, NamespaceId, Node, QuotaChange, ScanOptions, WatchOptions, WriteBatch};
+use kontiki::{Client, ErrorKind, NamespaceChange, NamespaceId, QuotaChange, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_proto::v1::namespaces_client::NamespacesClient;
 use kontiki_proto::v1::watch_client::WatchClient;
 use kontiki_proto::v1::{self, change_namespace_request::Change};
-use kontiki_tests::ports::free_addr;
-use kontiki_tests::progress;
 use tokio::time::sleep;
 use tonic::Code;
 
@@ -148,44 +143,6 @@ fn a_namespace_is_renamed_deleted_brought_back_and_gone_after_a_day() {
         assert_eq!(pairs(&other).await?, "k=other");
         Ok(())
     });
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_with_an_older_node_has_only_default() -> Outcome {
-    let folder = tempfile::tempdir()?;
-    let members = [1, 2, 3].map(|id: u64| (id, free_addr()));
-    let start = |id: u64, level_max| {
-        let node = Node::builder(folder.path().join(id.to_string())).node_id(id).listen(&members[id as usize - 1].1);
-        let mut node = node.members(members.clone());
-        node.options().level_max = level_max;
-        node.start()
-    };
-    let nodes = try_join_all([start(1, Level::NEWEST), start(2, Level::NEWEST), start(3, Level::LEASES)]).await?;
-    let client = nodes[0].client().with_timeout(PATIENCE);
-    client.add_user("ann", None).await?;
-    let why = "*namespaces need cluster level 8, and the cluster is at 7: a node runs an older program*";
-    let (created, found, granted) = tokio::join!(
-        client.create_namespace("orders", QuotaChange::default()),
-        client.namespace("orders"),
-        client.grant("ann", [Right::Read.on_namespace(NamespaceId::DEFAULT)])
-    );
-    for refusal in [created.map(drop), found.map(drop), granted.map(drop)] {
-        refused(refusal, ErrorKind::Unavailable, why);
-    }
-    for node in &nodes {
-        let create = NamespaceChange::Create { name: "orders".into(), quotas: QuotaChange::default() };
-        let made = node.endpoint().change_namespace(create, 0, PATIENCE).await;
-        assert!(made.expect_err("not yet").to_string().contains("needs cluster level 8"));
-    }
-    client.namespace("default").await?.put("k", "v").await?;
-
-    nodes[2].stop().await;
-    let upgraded = start(3, Level::NEWEST).await?;
-    progress::level_risen(&client, PATIENCE).await?;
-    create(&client, "orders").await?.put("k", "of orders").await?;
-    assert_eq!(pairs(&upgraded.client().with_timeout(PATIENCE)).await?, "k=v");
-    join_all(nodes.iter().chain([&upgraded]).map(Node::stop)).await;
-    Ok(())
 }
 
 /// Tests requests as clients in other languages send them: they name no partition (no route), and specify the namespace by name.

@@ -1,32 +1,22 @@
 //! Tests the recipes of docs/develop/grpc.md as a program in another language would follow them: with plain gRPC calls that leave
 //! routing to the nodes.
 
-use std::time::Duration;
-
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, Level, Node, RequestId, SessionId, Version, WriteBatch};
+use kontiki::{Client, ErrorKind, Node, RequestId, SessionId, Version, WriteBatch};
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::{self, op::Op};
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::limits::{KEY_BYTES_MAX, SESSION_AGE_MS_MAX};
 use kontiki_types::namespace::QuotaChange;
 use kontiki_types::{Bytes, PartitionId};
-use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::unrouted::{connect, kv};
 
-/// Starts a single node with three partitions, and waits until the cluster level has reached `level`.
-pub async fn start(folder: &std::path::Path, level: Level) -> Outcome<(Node, KvClient<Channel>)> {
-    let mut builder = Node::builder(folder).listen("127.0.0.1:0").boundaries(["h", "p"]);
-    builder.options().level_max = level;
-    let node = builder.start().await?;
-    let until = Instant::now() + DEADLINE;
-    while node.status().cluster_level < level {
-        assert!(Instant::now() < until, "the level does not rise");
-        sleep(Duration::from_millis(20)).await;
-    }
+/// Starts a single node with three partitions.
+pub async fn start(folder: &std::path::Path) -> Outcome<(Node, KvClient<Channel>)> {
+    let node = Node::builder(folder).listen("127.0.0.1:0").boundaries(["h", "p"]).start().await?;
     node.ready(DEADLINE).await?;
     let kv = kv(connect(node.addr()).await);
     Ok((node, kv))
@@ -50,7 +40,7 @@ async fn open(kv: &mut KvClient<Channel>, key: &'static str) -> Result<Option<v1
 #[tokio::test(flavor = "multi_thread")]
 async fn one_session_writes_to_every_partition_exactly_once() -> Outcome {
     let folder = tempfile::tempdir()?;
-    let (node, mut kv) = start(folder.path(), Level::NEWEST).await?;
+    let (node, mut kv) = start(folder.path()).await?;
     let client = node.client().with_timeout(DEADLINE);
     let session = open(&mut kv, "").await?;
     // Move the last partition's clock past the version at which the session was opened, and split that partition before the
@@ -79,28 +69,6 @@ async fn one_session_writes_to_every_partition_exactly_once() -> Outcome {
     assert_eq!(client.get("z").await?.map(|row| row.value), Some("now".into()));
     for (sequence, key) in [(1, "z"), (2, "a")] {
         version(&mut kv, &write(next, sequence, &[key])).await.expect("the next session works everywhere");
-    }
-    node.stop().await;
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_session_reaches_other_partitions_only_after_the_upgrade() -> Outcome {
-    let folder = tempfile::tempdir()?;
-    let (node, mut kv) = start(folder.path(), Level::PINNED).await?;
-    let session = open(&mut kv, "a").await?;
-    let requests = [write(session, 1, &["a"]), write(session, 2, &["z"]), write(session, 3, &["i", "z"])];
-    let first = version(&mut kv, &requests[0]).await.expect("it is applied");
-    for request in &requests[1..] {
-        assert_eq!(version(&mut kv, request).await, Err(Code::Aborted));
-    }
-    drop(kv);
-    node.stop().await;
-
-    let (node, mut kv) = start(folder.path(), Level::NEWEST).await?;
-    assert_eq!(version(&mut kv, &requests[0]).await, Ok(first));
-    for request in &requests[1..] {
-        version(&mut kv, request).await.expect("it is applied now");
     }
     node.stop().await;
     Ok(())
@@ -141,7 +109,7 @@ async fn present(client: &Client, keys: &[&'static [u8]]) -> Outcome<Vec<bool>> 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_prefix_is_deleted_and_an_empty_one_is_refused() -> Outcome {
     let folder = tempfile::tempdir()?;
-    let (node, mut kv) = start(folder.path(), Level::NEWEST).await?;
+    let (node, mut kv) = start(folder.path()).await?;
     let client = node.client().with_timeout(DEADLINE);
     let team = client.create_namespace("team", QuotaChange::default()).await?;
     client.split_at("user/5").await?;

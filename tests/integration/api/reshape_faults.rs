@@ -1,17 +1,15 @@
-//! Tests splits and merges with nodes that are unreachable, down, restarted or on an older version. Most tests are simulated.
+//! Tests splits and merges with nodes that are unreachable, down or restarted, in simulated clusters.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use kontiki::testing::{Cluster, Hang, Outcome};
 use kontiki::{
-    Client, ErrorKind, Level, NamespaceId, Node, NodeId, ReadLevel, RequestId, ScanOptions, SettingsChange, SplitLimit,
-    WriteBatch,
+    Client, ErrorKind, NamespaceId, NodeId, ReadLevel, RequestId, ScanOptions, SettingsChange, SplitLimit, WriteBatch,
 };
-use kontiki_tests::ports::free_addr;
-use kontiki_tests::{program, progress};
+use kontiki_tests::progress;
 use kontiki_types::KeyRange;
 use tokio::time::{Instant, sleep};
 
@@ -124,38 +122,6 @@ fn a_replica_that_has_missed_the_split_does_not_answer_a_token_of_the_child() {
         }
         Ok(())
     });
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn one_older_node_holds_splits_back_until_it_is_upgraded() -> Outcome {
-    let folder = tempfile::tempdir()?;
-    let members: Vec<(u64, String)> = (1..=3).map(|id| (id, free_addr())).collect();
-    let start = |id: u64, level_max| {
-        let node = Node::builder(folder.path().join(id.to_string())).node_id(id).listen(&members[id as usize - 1].1);
-        let mut node = node.members(members.clone()).boundaries(["g"]);
-        node.options().level_max = level_max;
-        node.start()
-    };
-    let nodes = try_join_all([start(1, Level::NEWEST), start(2, Level::NEWEST), start(3, Level::TRANSACTIONS)]).await?;
-    let until = Instant::now() + PATIENCE;
-    while nodes.iter().any(|node| node.status().cluster_level < Level::TRANSACTIONS) {
-        assert!(Instant::now() < until, "the level does not rise");
-        sleep(Duration::from_millis(20)).await;
-    }
-    let run = async |line: &str| program::run_at(&[members[0].1.clone()], &line.split(' ').collect::<Vec<_>>()).await;
-    let lines =
-        ["split --at m", "merge --at g", "settings --split-load off"].map(|line| format!("--timeout 3s partition {line}"));
-    for said in join_all(lines.iter().map(|line| run(line))).await {
-        said.expect_failure(3, &["cluster level 6, and the cluster is at 5: a node runs an older program"]);
-    }
-    let listed = run("partitions").await.expect_ok();
-    assert!(listed.lines().count() == 4 && !listed.contains("ms/s"), "{listed}");
-
-    nodes[2].stop().await;
-    let upgraded = start(3, Level::NEWEST).await?;
-    assert!(upgraded.client().with_timeout(PATIENCE).split_at("m").await?.changed);
-    join_all(nodes.iter().chain([&upgraded]).map(Node::stop)).await;
-    Ok(())
 }
 
 #[test]

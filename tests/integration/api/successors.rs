@@ -4,29 +4,19 @@
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{
-    Client, Error, ErrorKind, Level, NamespaceChange, Node, QuotaChange, ReadLevel, RequestId, ScanOptions, Version,
-    WatchOptions, WriteBatch,
+    Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, ReadLevel, RequestId, ScanOptions, Version, WatchOptions,
+    WriteBatch,
 };
 use kontiki_client::ChangesOptions;
 use kontiki_proto::v1;
 use kontiki_proto::v1::watch_client::WatchClient;
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::watch::{Frontier, Mark};
-use tokio::time::{Duration, Instant, sleep};
 use tonic::Code;
 
 use super::unrouted::{connect, kv};
 
 const NAME: &str = "orders";
-
-async fn await_level(client: &Client) -> Outcome {
-    let until = Instant::now() + DEADLINE;
-    while client.refresh_map().await?.level < Level::CATCH_UP {
-        assert!(Instant::now() < until, "the level does not rise");
-        sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
-}
 
 fn replace() -> NamespaceChange {
     NamespaceChange::Replace { name: NAME.into(), with: "copy".into() }
@@ -68,7 +58,6 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
     for (seed, changes) in (0..).zip(ways) {
         Cluster::builder().seed(seed).run(move |cluster| async move {
             let root = cluster.client().await?.with_timeout(DEADLINE);
-            await_level(&root).await?;
             let old = root.create_namespace(NAME, QuotaChange::default()).await?;
             let copy = root.create_namespace("copy", QuotaChange::default()).await?;
             copy.put("k", "copied").await?;
@@ -115,7 +104,6 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
 fn a_namespace_that_gets_its_own_name_back_keeps_its_versions() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let root = cluster.client().await?.with_timeout(DEADLINE);
-        await_level(&root).await?;
         let version = root.create_namespace(NAME, QuotaChange::default()).await?.put("k", "v").await?;
         for change in [rename(NAME, "away"), rename("away", NAME)] {
             root.change_namespace(change).await?;
@@ -130,7 +118,6 @@ async fn plain_grpc_calls_by_name_do_not_continue_in_a_replacement() -> Outcome 
     let folder = tempfile::tempdir()?;
     let node = Node::builder(folder.path()).listen("127.0.0.1:0").start().await?;
     let root = node.client().with_timeout(DEADLINE);
-    await_level(&root).await?;
     let channel = connect(node.addr()).await;
     let mut kv = kv(channel.clone());
     root.create_namespace(NAME, QuotaChange::default()).await?;

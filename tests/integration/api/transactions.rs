@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki::{Branch, Bytes, Error, ErrorKind, OpResult, ReadLevel, RequestId, Row, ScanOptions, Version, WriteBatch, limits};
+use kontiki::{Branch, Bytes, Error, ErrorKind, OpResult, ReadLevel, RequestId, Row, ScanOptions, Version, WriteBatch};
 
 use super::case::{Case, refused};
 use super::setups::with_every_client;
@@ -154,8 +154,7 @@ async fn contended(case: &Case) {
 }
 
 async fn at_the_limits(case: &Case) {
-    let many =
-        (1..limits::WRITE_OPS_MAX).fold(puts(case, &["b"], ""), |batch, at| batch.put(case.key(&format!("q{at}")), vec![0; 900]));
+    let many = (1..4096).fold(puts(case, &["b"], ""), |batch, at| batch.put(case.key(&format!("q{at}")), vec![0; 900]));
     case.client.write(many).await.expect("the largest transaction");
     let since = case.client.write(puts(case, &["r", "s"], "")).await.expect("two more").version;
     let start = case.key("a");
@@ -168,5 +167,5 @@ async fn at_the_limits(case: &Case) {
     refused(case.client.write(unchanged.clone().delete_range(start, end)).await, ErrorKind::Invalid, sentence);
     case.client.write(unchanged).await.expect("a condition alone may cover more keys");
     let read = case.client.transact(async |tx| tx.scan(everything(case)).await).await.expect("read");
-    assert_eq!(read.len(), limits::WRITE_OPS_MAX + 2);
+    assert_eq!(read.len(), 4096 + 2);
 }

@@ -1,13 +1,11 @@
-//! Tests watches with slow readers, garbage-collected history, splits and merges, and nodes that are down or run an older
-//! version. Most tests are simulated.
+//! Tests watches with slow readers, garbage-collected history, splits and merges, and nodes that are down. Most tests are
+//! simulated.
 
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, Level, Node, NodeId, ScanOptions, WatchOptions, WriteBatch, limits};
-use kontiki_tests::ports::free_addr;
-use kontiki_tests::progress::level_risen;
+use kontiki::{Client, ErrorKind, Node, NodeId, ScanOptions, WatchOptions, WriteBatch, limits};
 use tokio::time::{Instant, sleep};
 
 use super::case::refused;
@@ -197,42 +195,5 @@ async fn an_embedded_watch_ends_with_its_node() -> Outcome {
     reader.caught_up().await;
     node.stop().await;
     refused(reader.end().await, ErrorKind::Stopped, "*");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn one_older_node_holds_watches_and_leases_back_until_it_is_upgraded() -> Outcome {
-    let folder = tempfile::tempdir()?;
-    let members: Vec<(u64, String)> = (1..=3).map(|id| (id, free_addr())).collect();
-    let start = |id: u64, level_max| {
-        let node = Node::builder(folder.path().join(id.to_string())).node_id(id).listen(&members[id as usize - 1].1);
-        let mut node = node.members(members.clone());
-        node.options().level_max = level_max;
-        node.start()
-    };
-    let nodes = try_join_all([start(1, Level::NEWEST), start(2, Level::NEWEST), start(3, Level::SPLITS)]).await?;
-    let client = Client::connect([nodes[0].addr()]).await?.with_timeout(PATIENCE);
-    let ttl = Duration::from_secs(60);
-    assert_eq!(level_risen(&client, PATIENCE).await?, Level::SPLITS);
-    let hasty = client.with_timeout(Duration::from_secs(3));
-    let version = client.put("k", "v").await?;
-    let (timed, appended, leased, watched) = tokio::join!(
-        hasty.write(WriteBatch::new().put_for(ttl, "k", "timed")),
-        hasty.write(WriteBatch::new().append("q/", "")),
-        hasty.lease("k", ttl),
-        async { hasty.watch(WatchOptions::all()).next().await.expect("an answer") }
-    );
-    for answer in [timed.map(drop), appended.map(drop), leased.map(drop), watched.map(drop)] {
-        refused(answer, ErrorKind::Unavailable, "*cluster level 7, and the cluster is at 6: a node runs an older program*");
-    }
-    assert_eq!(client.lifetimes("", "", version).await?, [], "a backup asks this of any cluster");
-
-    nodes[2].stop().await;
-    let upgraded = start(3, Level::NEWEST).await?;
-    assert_eq!(level_risen(&client, PATIENCE).await?, Level::NEWEST);
-    let mut reader = Reader::begin(&client, WatchOptions::all().after_version(version)).await;
-    client.write(WriteBatch::new().put_for(ttl, "k", "timed")).await?;
-    assert_eq!(told("", reader.take(1).await), ["k=timed"]);
-    join_all(nodes.iter().chain([&upgraded]).map(Node::stop)).await;
     Ok(())
 }

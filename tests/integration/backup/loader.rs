@@ -71,7 +71,7 @@ async fn changed_after(client: &Client, version: Version) -> State {
 #[tokio::test(flavor = "multi_thread")]
 async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_restore() {
     let folder = tempfile::tempdir().expect("a folder");
-    let level = Level::HARDENING;
+    let level = Level::OLDEST;
     let (node, client) = start(folder.path(), level).await;
     let timed = create(&client, "timed").await;
     // The backup may come from a cluster whose clocks were ahead.

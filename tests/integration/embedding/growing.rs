@@ -95,8 +95,8 @@ async fn an_empty_listen_address_is_a_mistake() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_held_level_stays() -> Result<(), Error> {
     let folder = tempfile::tempdir().unwrap();
-    let held = || Node::builder(folder.path()).level_max(Level::FIRST);
+    let held = || Node::builder(folder.path()).level_max(Level::OLDEST);
     run(held()).await;
-    assert_eq!(held().start().await?.status().cluster_level, Level::FIRST);
+    assert_eq!(held().start().await?.status().cluster_level, Level::OLDEST);
     Ok(())
 }

@@ -78,14 +78,11 @@ async fn passwords_protect_the_native_port_and_outlast_a_restart_and_a_recovery(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn authentication_is_refused_where_it_could_not_protect_the_keys() {
-    let (plain, held) = tokio::join!(Fronts::start(3, &[]), Fronts::start(1, &[("--level-max", "15")]));
+    let plain = Fronts::start(3, &[]).await;
     plain.at[0].add_root_and_app().await;
     let refused = plain.at[1].call("Auth.AuthEnable", json!({})).await.unwrap_err();
     assert!(refused["code"] == 9 && refused.to_string().contains("speaks no TLS; restart it with the secret"), "{refused}");
     plain.at[2].put("still", "open").await;
-
-    let early = held.at[0].call("Auth.RoleAdd", json!({ "name": "app" })).await.unwrap_err();
-    assert!(early["code"] == 14 && early.to_string().contains("and the cluster is at 15"), "{early}");
 }
 
 async fn status_line(connection: &mut BufReader<TcpStream>) -> String {

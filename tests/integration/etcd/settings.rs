@@ -13,7 +13,7 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tonic::client::Grpc;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::wire::{Etcd, revision};
@@ -85,16 +85,11 @@ async fn the_limits_are_those_of_the_called_node_and_all_replicas_apply_what_it_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_values_are_imported_and_restored_unless_a_node_is_too_old_for_them() {
-    let held = [RAISED[0], RAISED[1], ("--level-max", "15")];
-    let (from, to, old) = tokio::join!(Fronts::start(1, &RAISED), Fronts::start(1, &[]), Fronts::start(1, &held));
-    for refused in [puts(&old.at[0], 129).await.unwrap_err(), put(&old.at[0], "large", 6_000_000).await.unwrap_err()] {
-        assert!(refused.code() == Code::InvalidArgument && refused.message().contains("the cluster is at 15"), "{refused}");
-    }
+async fn large_values_are_imported_and_restored() {
+    let (from, to) = tokio::join!(Fronts::start(1, &RAISED), Fronts::start(1, &[]));
     put(&from.at[0], "the-large-one", 6_000_000).await.unwrap();
     let import = ["etcd", "import", "--once", "--from", &from.at[0].addr];
     let addrs = to.cluster.addrs();
-    program::run_at(&old.cluster.addrs(), &import).await.expect_failure(2, &["`the-large-one` has 6000013 bytes", "level 15"]);
     program::run_at(&addrs, &import).await.expect_ok();
     assert_eq!(value_bytes(&to.at[0], "the-large-one").await, 6_000_000);
 

@@ -265,7 +265,6 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         members: if founds { members.collect() } else { Vec::new() },
         join: if founds { Vec::new() } else { founders.iter().map(addr).collect() },
         dead_after: Duration::from_millis(plan.dead_after_ms),
-        level_max: plan.level_max,
         boundaries: plan.letters().into_iter().skip(1).map(|letter| Bytes::from(letter.to_string())).collect(),
         log: plan.log.clone(),
         log_retention: plan.retention.clone(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kontiki_server::env::Periods;
 use kontiki_server::{HistoryOptions, LogOptions, LogRetention, RaftOptions, SnapshotOptions};
-use kontiki_types::{Level, limits};
+use kontiki_types::limits;
 
 use crate::budgets::Budgets;
 use crate::dice::Dice;
@@ -118,8 +118,6 @@ pub struct Plan {
     pub is_closed: bool,
     /// A node that is unresponsive for longer than this is replaced.
     pub dead_after_ms: u64,
-    /// The newest cluster level (feature version) that the nodes support. Only scripted tests lower it.
-    pub level_max: Level,
     /// The initial number of user partitions, not counting the system partition.
     pub partitions: usize,
     /// The number of callers that run transactions, in addition to the other clients.
@@ -423,7 +421,6 @@ impl Plan {
             extras: BTreeSet::new(),
             ttl_ms: 0,
             dead_after_ms: 600_000,
-            level_max: Level::NEWEST,
             partitions: *dice.pick(&[1, 2, 3, 4, 8]),
             client_hosts: dice.between(1, 3) as usize,
             clients,

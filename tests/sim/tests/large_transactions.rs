@@ -1,13 +1,11 @@
-//! Transactions that read and change many rows, at the cluster level that raises the limits of a write and below it.
+//! Transactions that read and change many rows.
 
 use std::cell::Cell;
 
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
 use kontiki_recipes::{Index, Table};
 use kontiki_testing::{Cluster, Outcome};
-use kontiki_types::{Bytes, Error, ErrorKind, Level, Reject, Version};
-
-const BELOW: Level = Level(Level::WRITE_LIMITS.0 - 1);
+use kontiki_types::{Bytes, Error, ErrorKind, Reject, Version};
 
 /// A row has its user and its deadline.
 type Owned = (u64, u64);
@@ -40,8 +38,8 @@ async fn delete_user(client: Client, user: u64) -> Result<usize, Error> {
 }
 
 /// Runs a test on one node with one partition.
-fn at_level(level: Level, test: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
-    let builder = Cluster::builder().nodes(1).partitions(1).options(move |options| options.level_max = level);
+fn on_one_node(test: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
+    let builder = Cluster::builder().nodes(1).partitions(1);
     builder.run(|cluster| async move {
         let client = cluster.client().await?;
         test(cluster, client).await
@@ -91,8 +89,8 @@ fn a_user_with_1500_rows_in_14_tables_is_deleted_beside_a_follower() {
 }
 
 #[test]
-fn a_lookup_in_an_unwritten_table_costs_one_range_and_notices_the_first_row() {
-    at_level(BELOW, async |cluster, client| {
+fn a_lookup_in_an_unwritten_table_notices_the_first_row() {
+    on_one_node(async |cluster, client| {
         assert_eq!(delete_user(client.clone(), 0).await?, 0);
 
         let own = children(&client)?;
@@ -111,8 +109,8 @@ fn a_lookup_in_an_unwritten_table_costs_one_range_and_notices_the_first_row() {
 }
 
 #[test]
-fn overlapping_and_adjacent_ranges_count_once_and_notice_a_write() {
-    at_level(BELOW, async |cluster, client| {
+fn overlapping_and_adjacent_ranges_notice_a_write() {
+    on_one_node(async |cluster, client| {
         let rival = cluster.client().await?;
         fill(&client, "job/", 100).await?;
 
@@ -158,7 +156,7 @@ fn ranges_that_meet_at_the_boundary_of_two_partitions_keep_their_versions() {
 
 #[test]
 fn scanned_rows_cost_no_conditions_of_their_own() {
-    at_level(BELOW, async |_, client| {
+    on_one_node(async |_, client| {
         fill(&client, "user/", 17_000).await?;
 
         let delete_some = async |tx: &mut Transaction| {
@@ -180,7 +178,7 @@ fn scanned_rows_cost_no_conditions_of_their_own() {
 
 #[test]
 fn a_scanned_page_hides_no_write_that_the_closure_has_learned_of_through_the_client() {
-    at_level(Level::NEWEST, async |_, client| {
+    on_one_node(async |_, client| {
         let create = async |tx: &mut Transaction| {
             if tx.scan(ScanOptions::prefix("setting/")).await?.is_empty() {
                 client.put("setting/mode", "default").await?;
@@ -194,7 +192,7 @@ fn a_scanned_page_hides_no_write_that_the_closure_has_learned_of_through_the_cli
 
 #[test]
 fn an_unchecked_error_does_not_rest_on_a_scanned_page() {
-    at_level(Level::NEWEST, async |cluster, client| {
+    on_one_node(async |cluster, client| {
         let rival = cluster.client().await?;
         let find = async |tx: &mut Transaction| {
             client.put("log", "").await?;
@@ -210,7 +208,7 @@ fn an_unchecked_error_does_not_rest_on_a_scanned_page() {
 
 #[test]
 fn a_write_depends_on_hundreds_of_ranges() {
-    at_level(Level::NEWEST, async |cluster, client| {
+    on_one_node(async |cluster, client| {
         let rival = cluster.client().await?;
         let runs = Cell::new(0);
         let overtaken = async |tx: &mut Transaction| {
@@ -227,21 +225,20 @@ fn a_write_depends_on_hundreds_of_ranges() {
 }
 
 #[test]
-fn below_the_level_an_error_names_the_prefix_the_level_and_a_remedy() {
-    at_level(BELOW, async |_, client| {
+fn an_error_about_a_limit_names_the_prefix_and_a_remedy() {
+    on_one_node(async |_, client| {
         let keys = |count: usize| (0..count).map(|number| Bytes::from(format!("cart/{number}"))).collect::<Vec<_>>();
-        let deletes = keys(4097).into_iter().fold(WriteBatch::new(), WriteBatch::delete);
+        let deletes = keys(8193).into_iter().fold(WriteBatch::new(), WriteBatch::delete);
         let errors = [
-            (16, client.transact(async |tx| query_and_put(tx, 17).await).await),
-            (1024, client.transact(async |tx| tx.batch_get(keys(1025)).await.map(|_| tx.put("total", ""))).await),
-            (4096, client.transact(async |tx| tx.get("total").await.map(|_| tx.also(deletes.clone()))).await),
+            (1024, client.transact(async |tx| query_and_put(tx, 1025).await).await),
+            (8192, client.transact(async |tx| tx.get("total").await.map(|_| tx.also(deletes.clone()))).await),
         ];
 
         for (expected, result) in errors {
             let error = result.expect_err("it is too large");
             assert_eq!(error.kind(), ErrorKind::Invalid);
             assert!(matches!(error.reject(), Some(Reject::TooLarge { limit, .. }) if *limit == expected), "{error}");
-            for words in ["`cart/`", "below cluster level 17", "several transactions"] {
+            for words in ["`cart/`", "several transactions"] {
                 assert!(error.message().contains(words), "{error}");
             }
         }

@@ -16,7 +16,7 @@ use kontiki_sim::story::Story;
 use kontiki_sim::workload::Shared;
 use kontiki_storage::system;
 use kontiki_testing::interpose;
-use kontiki_types::{Level, PartitionId};
+use kontiki_types::PartitionId;
 
 const SEED: u64 = 1;
 
@@ -43,21 +43,10 @@ fn settled(cluster: &Cluster) -> bool {
 
 #[test]
 fn an_older_copy_is_refused_for_good_from_when_it_knows_what_it_is() {
-    restart_a_copy_at(Level::NEWEST);
-}
-
-/// At the first cluster level, the cluster does not track which earlier starts a data directory descends from. An older copy of a
-/// data directory is therefore detected only because its start count is reset.
-#[test]
-fn an_older_copy_is_refused_for_good_at_the_first_level() {
-    restart_a_copy_at(Level::FIRST);
-}
-
-fn restart_a_copy_at(level_max: Level) {
     let run = move || {
         interpose::begin(Some(SEED));
         let plan = Plan::draw(SEED, &Cuts { nodes: Some(3), only: Some([].into()), ..Cuts::default() });
-        let plan = Plan { level_max, is_closed: false, ..plan };
+        let plan = Plan { is_closed: false, ..plan };
         let mut cluster = Cluster::new(&plan, &Shared::new(&plan, Arc::new(Story::new(false))));
         until(&mut cluster, "all are ready", settled);
         cluster.kill(0, Death::Killed, false);

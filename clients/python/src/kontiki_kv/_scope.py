@@ -53,9 +53,6 @@ class Scope:
         response = await self.connection.call(BATCH_GET, request, deadline)
         clocks = response.header.token.seen.values()
         self.connection.observe(max(clocks, default=0))
-        for lookup in response.lookups:
-            if not lookup.clock:  # An older node omits it, and a lower bound is safe.
-                lookup.clock = max(lookup.row.version, min(clocks, default=0))
         return list(response.lookups)
 
     async def page(self, request: kv_pb2.ScanRequest, deadline: float) -> kv_pb2.ScanResponse:

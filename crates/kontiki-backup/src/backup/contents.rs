@@ -49,7 +49,7 @@ pub(super) async fn manifest(
     // The new version must not be below the base backup's, which may come from a write to a namespace that has since been
     // deleted.
     let after = base.as_ref().map_or(Version::ZERO, |base| base.version);
-    let least = Version::from_ms(users.as_ref().map_or(0, |users| users.now_ms)).max(after);
+    let least = Version::from_ms(users.now_ms).max(after);
     let map = client.refresh_map().await?;
     let mut pinned = Pinned::new();
     let mut others = Vec::new();
@@ -112,14 +112,11 @@ async fn version_from(client: Client, least: Version, reporter: Reporter) -> Res
 
 /// Returns etcd's accounts and roles. If etcd's authentication is enabled and the caller may not see them, records in `users`
 /// that the cluster requires authentication instead, so that a restore does not expose the keys.
-async fn logins_of(client: &Client, users: &mut Option<Users>, reporter: &Reporter) -> Result<Logins, Error> {
-    if client.map().level < Level::LOGINS {
-        return Ok(Logins::default());
-    }
+async fn logins_of(client: &Client, users: &mut Users, reporter: &Reporter) -> Result<Logins, Error> {
     let logins = client.logins().await?;
     if logins.enabled && logins.accounts.is_empty() {
         reporter.note("the backup holds no users of etcd, and restores as a closed cluster: they need admin on the whole store");
-        users.get_or_insert_default().mode = Mode::Closed;
+        users.mode = Mode::Closed;
         return Ok(Logins::default());
     }
     Ok(logins)
@@ -127,26 +124,18 @@ async fn logins_of(client: &Client, users: &mut Option<Users>, reporter: &Report
 
 /// Returns the revoked public keys of removed nodes, if the caller may see them.
 async fn revoked_keys(client: &Client, reporter: &Reporter) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
-    let map = client.map();
-    if map.level >= Level::ACCESS {
-        let why = match (map.level >= Level::HARDENING).then(|| client.revoked_node_keys()) {
-            None => format!("cluster level {}", Level::HARDENING),
-            Some(asking) => match asking.await {
-                Err(error) if error.kind() == ErrorKind::Denied => "admin on the whole store".to_owned(),
-                revoked => return revoked,
-            },
-        };
-        if map.nodes.iter().any(|node| !node.state.is_member()) {
-            reporter.note(format!("the backup does not hold the revoked keys of removed nodes: that needs {why}"));
+    match client.revoked_node_keys().await {
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            if client.map().nodes.iter().any(|node| !node.state.is_member()) {
+                reporter.note("the backup does not hold the revoked keys of removed nodes: that needs admin on the whole store");
+            }
+            Ok(BTreeMap::new())
         }
+        revoked => revoked,
     }
-    Ok(BTreeMap::new())
 }
 
 async fn namespaces(client: &Client, only: Option<&str>, reporter: &Reporter) -> Result<Vec<Namespace>, Error> {
-    if client.refresh_map().await?.level < Level::NAMESPACES && only.is_none_or(|name| name == DEFAULT_NAME) {
-        return Ok(vec![Namespace::new(NamespaceId::DEFAULT, DEFAULT_NAME)]);
-    }
     let all = client.list_namespaces(only.map_or(Selection::All, |name| Selection::Named(name.to_owned()))).await?.namespaces;
     let (mut in_use, deleted): (Vec<_>, Vec<_>) = all.into_iter().partition(|namespace| namespace.gone_at_ms.is_none());
     deleted.iter().for_each(|namespace| reporter.note(format!("the deleted namespace {} is left out", namespace.name)));
@@ -187,29 +176,25 @@ async fn name_of(client: &Client) -> Result<String, Error> {
     Ok(names.find(|name| !name.is_empty()).unwrap_or_default())
 }
 
-/// Returns whether the cluster requires authentication, and its wall-clock time, but no users. Returns `None` if the cluster
-/// level (feature version) is too low to support users.
-async fn mode_of(client: &Client) -> Result<Option<Users>, Error> {
-    if client.map().level < Level::ACCESS {
-        return Ok(None);
-    }
+/// Returns whether the cluster requires authentication, and its wall-clock time, but no users.
+async fn mode_of(client: &Client) -> Result<Users, Error> {
     let Users { mode, now_ms, .. } = client.users().await?;
-    Ok(Some(Users { mode, now_ms, ..Users::default() }))
+    Ok(Users { mode, now_ms, ..Users::default() })
 }
 
 /// Like `mode_of`, but includes the users if the caller is allowed to see all of them.
-async fn users_of(client: &Client, reporter: &Reporter) -> Result<Option<Users>, Error> {
-    let Some(only_mode) = mode_of(client).await? else { return Ok(None) };
+async fn users_of(client: &Client, reporter: &Reporter) -> Result<Users, Error> {
+    let only_mode = mode_of(client).await?;
     if only_mode.mode == Mode::Closed {
         reporter.note("the backup is not encrypted");
     }
     // Test the permission by reading the audit log. That call needs the same permission as listing all users, but unlike the
     // listing it fails if the permission is missing.
     match client.audit(u64::MAX, false).try_next().await {
-        Ok(_) => Ok(Some(client.users().await?)),
+        Ok(_) => client.users().await,
         Err(error) if error.kind() == ErrorKind::Denied => {
             reporter.note("the backup holds no users: that needs admin on the whole store");
-            Ok(Some(only_mode))
+            Ok(only_mode)
         }
         Err(error) => Err(error),
     }

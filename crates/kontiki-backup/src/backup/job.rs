@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use kontiki_client::Client;
-use kontiki_types::{ClusterId, Error, ErrorKind, Level};
+use kontiki_types::{ClusterId, Error, ErrorKind};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -111,9 +111,7 @@ impl Job {
         if let Some(base) = &self.base {
             check_selection(base, &manifest)?;
         }
-        if self.client.map().level >= Level::ACCESS {
-            manifest.set_origin(Origin { taken_ms: Some(self.client.users().await?.now_ms), ..Origin::default() });
-        }
+        manifest.set_origin(Origin { taken_ms: Some(self.client.users().await?.now_ms), ..Origin::default() });
         self.target.run(move |destination| destination.begin(manifest)).await
     }
 

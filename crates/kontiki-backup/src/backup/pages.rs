@@ -81,7 +81,7 @@ pub(super) fn pages(
             let namespace = namespace.clone();
             let from = start.clone();
             let reporter = reporter.clone();
-            Continued { namespace, base, after, from, client: client.clone(), reporter }
+            Continued { namespace, base, after, from, reporter }
         });
         (client.namespace_of(namespace), start, following, compared)
     };

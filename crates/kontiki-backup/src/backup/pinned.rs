@@ -16,10 +16,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
-use kontiki_client::Client;
 use kontiki_types::namespace::Namespace;
 use kontiki_types::pinned::Revision;
-use kontiki_types::{Error, Level, NamespaceId, Version};
+use kontiki_types::{Error, NamespaceId, Version};
 
 use super::page::{Page, Pages};
 use crate::error::{ErrorExt as _, bad_file};
@@ -32,8 +31,6 @@ use crate::report::Reporter;
 
 /// The size of the removals at which a page ends. Any number of keys may have been deleted between two remaining ones.
 const REMOVED_BYTES_MAX: usize = 1024 * 1024;
-/// The first release that reads the changes of a pinned namespace.
-const FIRST_READER: [u64; 3] = [0, 1, 2];
 
 /// A pinned namespace that the base of the backup holds too.
 pub(super) struct Continued {
@@ -43,7 +40,6 @@ pub(super) struct Continued {
     pub after: Revision,
     /// The key at which an interrupted backup resumes, or the empty key.
     pub from: Bytes,
-    pub client: Client,
     pub reporter: Reporter,
 }
 
@@ -54,13 +50,9 @@ impl Continued {
     }
 
     async fn open(self, all: Pages) -> Result<Pages, Error> {
-        let Self { namespace: Namespace { id, name, .. }, base, after, from, client, reporter } = self;
+        let Self { namespace: Namespace { id, name, .. }, base, after, from, reporter } = self;
         let is_resumed = !from.is_empty();
         let in_full = format!("this incremental backup holds all keys of the namespace {name}");
-        if !is_resumed && let Some(why) = older_reader(&client).await? {
-            reporter.note(format!("{in_full}, so that older programs can restore it: {why}"));
-            return Ok(all);
-        }
         let mut older = Rows::read(move |feed| feed.send(pinned::rows(&pinned::links(base, id)?, id, &from)?));
         let old = match older.next().await {
             // Every row is a change, so the backup needs no newer format.
@@ -77,26 +69,6 @@ impl Continued {
         let comparison = Comparison { continues: (id, after), all, unfinished: None, older, old };
         Ok(stream::try_unfold(comparison, Comparison::next_page).boxed())
     }
-}
-
-/// Returns why a program that cannot read the changes may still be in use. Such a program would pass over the backup, and restore
-/// an older one.
-async fn older_reader(client: &Client) -> Result<Option<String>, Error> {
-    let level = client.map().level;
-    if level < Level::LOGINS {
-        return Ok(Some(format!("the cluster level is {level}")));
-    }
-    Ok(client.status().await?.into_iter().find_map(|(node, status)| match status {
-        Ok(status) if reads_changes(&status.version, env!("CARGO_PKG_VERSION")) => None,
-        Ok(status) => Some(format!("{} runs version {}", node.id, status.version)),
-        Err(error) => Some(format!("the version of {} is unknown ({error})", node.id)),
-    }))
-}
-
-/// Returns whether a program of a version such as `0.1.2+1a2b3c4` reads the changes that a program of the version `own` writes.
-fn reads_changes(version: &str, own: &str) -> bool {
-    let numbers = |text: &str| -> Vec<u64> { text.split(['.', '+', '-']).take(3).map_while(|part| part.parse().ok()).collect() };
-    numbers(version) >= numbers(own).min(FIRST_READER.to_vec())
 }
 
 fn unreadable(error: Error) -> Error {
@@ -145,16 +117,5 @@ impl Comparison {
 
         changes.extend(rows);
         Ok(Some((Page { changes, next, deleted: None, continues: Some(self.continues) }, self)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::reads_changes;
-
-    #[test]
-    fn only_the_releases_with_format_8_read_changes() {
-        assert!(["0.1.2", "0.1.2+1a2b3c4", "0.1.10"].iter().all(|version| reads_changes(version, "0.1.5")));
-        assert!(!["", "0.1.0", "0.1.1+9999999"].iter().any(|version| reads_changes(version, "0.1.2")));
     }
 }

@@ -185,8 +185,8 @@ impl Manifest {
 
     /// Records the users, which a restored cluster inherits.
     #[must_use]
-    pub(crate) fn with_users(mut self, users: Option<Users>) -> Self {
-        if let Some(users) = users.filter(|users| users.mode == Mode::Closed || !users.users.is_empty()) {
+    pub(crate) fn with_users(mut self, users: Users) -> Self {
+        if users.mode == Mode::Closed || !users.users.is_empty() {
             let has_authorities = users.users.values().flat_map(|user| &user.keys).any(|key| key.authority.is_some());
             self.format = self.format.max(if has_authorities { FORMAT_WITH_AUTHORITIES } else { FORMAT_WITH_TENANTS });
             self.rules = Some(users.into());

@@ -103,11 +103,8 @@ impl DirectoryRestore {
     /// Builds the directory.
     pub async fn run(self) -> Result<RestoredDirectory, Error> {
         Location::directory(&self.data).check()?;
-        if let Some(level) = self.level_max.filter(|level| *level < Level::HARDENING) {
-            let needed = Level::HARDENING;
-            return Err(usage(format!(
-                "level_max is {level}, but the new cluster needs level {needed} to reject the sessions of the old one; give at least that"
-            )));
+        if let Some(level) = self.level_max.filter(|level| !(Level::OLDEST..=Level::NEWEST).contains(level)) {
+            return Err(usage(format!("level_max is {level}; give a level from {} to {}", Level::OLDEST, Level::NEWEST)));
         }
 
         let chain = self.restore.open().await?;

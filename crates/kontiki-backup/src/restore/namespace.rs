@@ -10,7 +10,7 @@ use kontiki_client::{AccessChanged, Client};
 use kontiki_etcd::import::Target;
 use kontiki_types::access::Mode;
 use kontiki_types::namespace::{DEFAULT_NAME, DRAFT_PREFIX, Namespace, NamespaceChange, Selection, check_name};
-use kontiki_types::{Error, ErrorKind, Level, NodeId};
+use kontiki_types::{Error, ErrorKind, NodeId};
 
 use super::replaced::Replaced;
 use super::{Restore, send};
@@ -65,8 +65,7 @@ pub struct RestoredNamespace {
 
 /// Checks that the cluster denies unauthenticated callers access to the keys of pinned (etcd-compatible) namespaces.
 async fn check_protected(client: &Client) -> Result<(), Error> {
-    let level = client.refresh_map().await?.level;
-    if (level >= Level::LOGINS && client.logins().await?.enabled) || client.users().await?.mode == Mode::Closed {
+    if client.logins().await?.enabled || client.users().await?.mode == Mode::Closed {
         return Ok(());
     }
     Err(usage(

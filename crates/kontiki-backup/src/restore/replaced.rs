@@ -4,7 +4,7 @@
 use kontiki_client::Client;
 use kontiki_types::namespace::Namespace;
 use kontiki_types::pinned::Revision;
-use kontiki_types::{Error, Level, NamespaceId, Version};
+use kontiki_types::{Error, NamespaceId, Version};
 
 use crate::backup::pages::replaced_name;
 use crate::error::usage;
@@ -39,14 +39,6 @@ impl Replaced {
             let (pinned, other) =
                 if is_pinned { ("the backup's namespace", &name[..]) } else { (&name[..], "the backup's namespace") };
             return Err(usage(format!("{pinned} is pinned, and {other} is not; choose another backup, or another name")));
-        }
-
-        let level = own.map().level;
-        let needed = Level::HARDENING;
-        if level < needed {
-            return Err(usage(format!(
-                "--replace needs cluster level {needed}, and the cluster is at {level}; upgrade all nodes, or restore into another name"
-            )));
         }
 
         let kept_as = replaced_name(old.id);

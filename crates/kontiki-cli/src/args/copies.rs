@@ -7,21 +7,8 @@ use kontiki_backup::Location;
 
 use super::backup::ChoiceArgs;
 use crate::failure::Failure;
-use crate::settings::{self, InitialPartitioning, TypedLocation};
+use crate::settings::{InitialPartitioning, TypedLocation};
 use crate::values::times::At;
-
-/// Parses the `--level-max` of `restore` and `recover`.
-pub fn level_max(typed: &str) -> Result<Level, String> {
-    let level = settings::level(typed)?;
-    let needed = Level::HARDENING;
-    if level < needed {
-        return Err(format!(
-            "the new cluster needs level {needed} to reject the sessions of the old one; give at least {needed}, here and in \
-             the servers' settings"
-        ));
-    }
-    Ok(level)
-}
 
 /// Selects a backup, and the new locations of earlier backups in its chain.
 pub fn source(from: TypedLocation, bases: Vec<TypedLocation>, choice: ChoiceArgs) -> Result<kontiki_backup::Restore, Failure> {

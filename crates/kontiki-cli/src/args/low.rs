@@ -480,7 +480,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "NAME")]
     pub cluster_name: Option<String>,
     /// Cluster level of the new cluster, for servers that run with --level-max [default: the newest that this program knows]
-    #[arg(long, value_name = "N", value_parser = super::copies::level_max)]
+    #[arg(long, value_name = "N", value_parser = crate::settings::level)]
     pub level_max: Option<Level>,
 }
 
@@ -510,7 +510,7 @@ pub struct RecoverArgs {
     #[arg(long, value_name = "NAME")]
     pub cluster_name: Option<String>,
     /// Cluster level of the new cluster, for servers that run with --level-max [default: the newest that this program knows]
-    #[arg(long, value_name = "N", value_parser = super::copies::level_max)]
+    #[arg(long, value_name = "N", value_parser = crate::settings::level)]
     pub level_max: Option<Level>,
 }
 

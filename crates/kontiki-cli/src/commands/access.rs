@@ -55,7 +55,7 @@ pub fn unless_denied<N, T>(answers: ByNode<N, T>) -> Result<ByNode<N, T>, Error>
 
 /// Warns about problems of one node that need an operator's attention. `due_ms` is when the node wants a new certificate,
 /// if its release reports that.
-pub fn warn(node: NodeId, status: &AccessStatus, due_ms: Option<u64>) {
+fn warn(node: NodeId, status: &AccessStatus, due_ms: Option<u64>) {
     let now_ms = now_ms();
     if let Some(end) =
         status.certificate_expires_ms.filter(|end| now_ms >= due_ms.unwrap_or(end.saturating_sub(EXPIRY_WARNING_MS)))
@@ -104,7 +104,7 @@ async fn status(client: &Client, output: Output) -> Result<(), Stop> {
         rows.push([vec![node.id.to_string()], cells].concat());
     }
 
-    // List the hosts that have called without credentials. Older nodes do not report them, and callers with only the `observe`
+    // List the hosts that have called without credentials. Callers with only the `observe`
     // permission may not see them.
     let reports = client.refusals().await?.into_iter().filter_map(|(node, report)| Some((node, report.ok()?.keyless)));
     let keyless: Vec<_> = reports.flat_map(|(node, hosts)| hosts.into_iter().map(move |host| (node, host))).collect();

@@ -126,7 +126,7 @@ impl Check<'_> {
             };
 
             if let Err(error) = compared.await {
-                if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid) || client.map().level < Level::REPLICA_CHECKS {
+                if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid) || client.map().level < Level::OLDEST {
                     return Err(error);
                 }
                 self.down = down_nodes(client).await;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use kontiki::{
-    BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId,
-    PartitionSettings, ReplicaReport, Role, SplitLimit, key,
+    BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionSettings,
+    ReplicaReport, Role, SplitLimit, key,
 };
 use kontiki_client::health::{Health, Partition};
 use kontiki_client::{Client, NodeStatus, PartitionStatus, Problem, Severity};
@@ -65,11 +65,6 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let health = Health::survey(client, true).await?;
     let problems = health.problems();
     let (backup_line, backups) = backup::status(&health).unzip();
-
-    if health.nodes.iter().all(|node| node.own.is_none()) {
-        // Older releases report no clock, so only this machine's can show that their certificates expire.
-        health.statuses().for_each(|status| access::warn(status.node.id, &status.access, None));
-    }
 
     let statuses: Statuses = health.nodes.into_iter().map(|node| (node.info, node.status)).collect();
     let rows = statuses.iter().map(|(node, status)| {
@@ -250,8 +245,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// Returns a partition's size in bytes, including old versions of its keys. A leader that runs an older Kontiki release does not
-/// report it.
+/// Returns a partition's size in bytes, including old versions of its keys.
 fn stored_bytes(figures: Option<&Figures>) -> Option<u64> {
     figures?.stored_bytes
 }
@@ -329,8 +323,7 @@ pub fn show_range(descriptor: &Descriptor, encoding: Encoding) -> String {
 /// Prints the partitions, each with its leader, size, load and replication progress.
 pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
-    let reports = async { if map.level >= Level::SPLITS { client.replica_reports().await } else { Ok(Vec::new()) } };
-    let (statuses, reports) = tokio::join!(client.status(), reports);
+    let (statuses, reports) = tokio::join!(client.status(), client.replica_reports());
     let statuses = access::unless_denied(statuses?)?;
 
     // The rest of the table is useful even without sizes and loads.
@@ -352,7 +345,7 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     )?;
 
     let unknown = reasons.values().filter(|reason| ***reason == BoundaryReason::Unknown).count();
-    if unknown > 0 && map.level >= Level::FEW_PARTITIONS {
+    if unknown > 0 {
         advise_merging(client, unknown, reports.iter().any(|report| report.merges_unknown)).await;
     }
     Ok(())

@@ -7,8 +7,8 @@ use super::reports;
 use crate::args::OutputFormat;
 use crate::log::say;
 
-const NO_REPORT: &str = "no node has sent a report: the call was refused before it reached a partition, no node answered in \
-                         time, or the node runs an older release";
+const NO_REPORT: &str = "no node has sent a report: the call was refused before it reached a partition, or no node answered \
+                         in time";
 
 /// The output format for `--explain`, or `None` if that option was not given.
 #[derive(Clone, Copy)]
@@ -48,7 +48,7 @@ mod tests {
     fn missing_reports_are_explained_and_text_from_a_node_is_escaped() {
         let mut explanation = Explanation::default();
         for format in [OutputFormat::Table, OutputFormat::Json] {
-            assert!(describe(explanation.clone(), format).contains("older release"), "{format:?}");
+            assert!(describe(explanation.clone(), format).contains("no node has sent a report"), "{format:?}");
         }
         explanation.reports.push(CallReport::new("re\nad", Duration::from_millis(12)));
         assert_eq!(describe(explanation, OutputFormat::Table), "took 0.00 ms in all\n  client: re\\x0aad took 12 ms");

@@ -4,7 +4,7 @@ mod can_stop;
 
 use std::time::Duration;
 
-use kontiki::{Error, ErrorKind, Level, NodeId, NodeInfo, NodeState, PartitionMap};
+use kontiki::{Error, ErrorKind, NodeId, NodeInfo, NodeState, PartitionMap};
 use kontiki_client::Client;
 use serde_json::json;
 use tokio::time::sleep;
@@ -86,7 +86,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
         },
     )?;
 
-    if map.level >= Level::MEMBERSHIP && map.nodes.iter().any(|node| !node.state.is_member()) {
+    if map.nodes.iter().any(|node| !node.state.is_member()) {
         for address in client.with_timeout(NOTE_TIMEOUT).readmitted_addresses().await.unwrap_or_default() {
             say(&format!("kontiki: {address} is readmitted, and no node has joined there yet"));
         }

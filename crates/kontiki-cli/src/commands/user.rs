@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki::access::{AccessChange, Fingerprint, Grant, Mode, Right, User, UserKey, Users, relative_time};
 use kontiki::namespace::{Namespaces, Selection};
-use kontiki::{AccessChanged, Client, Level, NamespaceId};
+use kontiki::{AccessChanged, Client, NamespaceId};
 use serde_json::{Map, Value, json};
 
 use crate::args::access::{GrantArgs, UserCommand};
@@ -94,10 +94,9 @@ async fn grants(client: &Client, namespace: Option<&str>, args: &GrantArgs, enco
     Ok(grants.into_iter().map(|grant| grant.within(id)).collect())
 }
 
-/// Fetches the namespaces needed to display grants. Skips the request if no grant refers to a namespace, because the cluster may
-/// be too old to support namespaces.
+/// Fetches the namespaces needed to display grants. Skips the request if no grant refers to a namespace.
 async fn names_for<'a>(client: &Client, grants: impl IntoIterator<Item = &'a Grant>) -> Result<Namespaces, Failure> {
-    if grants.into_iter().all(|grant| grant.level() < Level::NAMESPACES) {
+    if grants.into_iter().all(|grant| grant.named_namespace().is_none()) {
         return Ok(Namespaces::default());
     }
     Ok(Namespaces::of(NamespaceId::default(), client.list_namespaces(Selection::All).await?.namespaces))
@@ -108,9 +107,6 @@ type Roles = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the users' roles, and whether etcd's authentication is enabled.
 async fn roles_of(client: &Client) -> Result<(Roles, bool), Failure> {
-    if client.map().level < Level::LOGINS {
-        return Ok((Roles::new(), false));
-    }
     let logins = client.logins().await?;
     Ok((logins.accounts.into_iter().map(|(name, account)| (name, account.roles)).collect(), logins.enabled))
 }
@@ -160,7 +156,7 @@ fn list(all: &Users, roles: &Roles, names: &Namespaces, output: Output) -> Resul
 fn user_json(name: &str, user: &User, names: &Namespaces, encoding: Encoding) -> Value {
     let grants = user.grants.iter().map(|grant| {
         let mut object = Map::from_iter([("right".to_owned(), grant.right().to_string().into())]);
-        if let Some(id) = grant.namespace().filter(|_| grant.level() >= Level::NAMESPACES) {
+        if let Some(id) = grant.named_namespace() {
             object
                 .insert("namespace".to_owned(), names.get(id).map_or_else(|| id.to_string(), |found| found.name.clone()).into());
         }

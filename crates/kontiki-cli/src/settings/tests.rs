@@ -121,9 +121,9 @@ const CASES: &[Case] = &[
     Case { name: "background_jobs", forms: &["4", "'4'"], actual: |s| format!("{:?}", s.background_jobs), expected: "Some(4)" },
     Case {
         name: "level_max",
-        forms: &["9", " 9 ", "'9'"],
+        forms: &["17", " 17 ", "'17'"],
         actual: |s| s.level_max.unwrap_or_default().to_string(),
-        expected: "9",
+        expected: "17",
     },
     Case {
         name: "slow_call",
@@ -332,8 +332,8 @@ fn mistakes_are_named_with_their_source_and_their_value() {
         ("memory = 512", "give at least 128MiB"),
         ("cache_size = 0", "give at least 1MiB"),
         ("background_jobs = 1", "from 2 to 64"),
-        ("level_max = 0", "give a level from 1 to"),
-        ("level_max = 300", "give a level from 1 to"),
+        ("level_max = 16", "give a level from 17 to"),
+        ("level_max = 300", "give a level from 17 to"),
         ("listen = \"ftp://a:1\"", "ftp"),
         ("boundaries = \"g, p\"", "give g,p"),
         ("log_format = \"xml\"", "text or json"),

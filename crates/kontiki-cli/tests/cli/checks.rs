@@ -68,16 +68,11 @@ async fn a_short_period_checks_in_the_background() {
 }
 
 #[tokio::test]
-async fn a_period_that_is_too_short_and_a_level_that_is_too_low_are_explained() {
+async fn a_period_that_is_too_short_is_explained() {
     let folder = tempfile::tempdir().expect("a folder");
     let data = folder.path().join("data");
     let (code, _, err) =
         run(command(&["server", "--check-period", "500ms", "--listen", "127.0.0.1:0", "--data"]).arg(&data)).await;
     let words = "--check-period is `500ms`: give a time of at least 1s, such as 7d, or off";
     assert!(code == Some(2) && err.contains(words) && !data.exists(), "{code:?} {err}");
-
-    let server = Server::start(&["--level-max", "13"], &[], Stdio::null()).await;
-    let (code, _, err) = server.run(&["check", "--timeout", "2s"]).await;
-    assert!(code == Some(3) && err.contains("need cluster level 14"), "{code:?} {err}");
-    server.ok(&["status"]).await;
 }

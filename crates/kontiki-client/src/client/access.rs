@@ -58,7 +58,7 @@ impl Client {
     }
 
     /// Returns the fingerprints of the certificate keys that were revoked because their nodes were removed. Requires the admin
-    /// permission and cluster level 10.
+    /// permission.
     #[doc(hidden)]
     pub async fn revoked_node_keys(&self) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
         self.router().revoked_node_keys(self.call()).await.map_err(|error| self.failed(error))
@@ -140,7 +140,6 @@ impl Client {
     /// with new entries, even across leader changes. The stream ends after an error.
     pub fn audit(&self, after: u64, follow: bool) -> BoxStream<'static, Result<AuditRow, Error>> {
         let rows = stream::try_unfold((self.clone(), None, after), move |(client, mut rows, after)| async move {
-            client.router().await_access_level(&mut client.call()).await.map_err(|error| client.failed(error))?;
             let open = |endpoint: &dyn Endpoint, time| endpoint.audit(after, follow, time);
             let row = client.router().next_item(&mut rows, PartitionId::SYSTEM, || client.call(), open).await;
             let Some(row) = row.map_err(|error| client.failed(error))? else { return Ok(None) };

@@ -180,7 +180,7 @@ impl WriteBatch {
         self.op(Op::Put { key: key.into(), value: value.into() })
     }
 
-    /// Sets a key, and keeps its remaining TTL or its lease. Needs cluster level 12.
+    /// Sets a key, and keeps its remaining TTL or its lease.
     ///
     /// From cluster level 18, the whole write fails with `ErrorKind::ConditionFailed` if the key is absent, even if the write has an
     /// else branch. An expired key therefore never comes back as a permanent one.

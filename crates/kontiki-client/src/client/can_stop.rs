@@ -165,7 +165,7 @@ mod tests {
         obstacles(&map, members, &mut BTreeMap::new(), &stopping, 1000).pop()
     }
 
-    /// Returns a member that reaches all others, and reports that as an older release does.
+    /// Returns a member that reaches all others.
     fn member(replica: PartitionStatus) -> Member {
         let info = NodeInfo { id: NodeId(replica.replica.0), ..NodeInfo::default() };
         let status = NodeStatus {
@@ -180,14 +180,18 @@ mod tests {
             data_bytes: 0,
             fault: None,
             fsync_us: 0,
-            round_trips_us: (1..=5).map(|peer| (NodeId(peer), 300_000)).collect(),
-            known_level: Level::FIRST,
-            cluster_level: Level::FIRST,
+            round_trips_us: BTreeMap::new(),
+            known_level: Level::NEWEST,
+            cluster_level: Level::NEWEST,
             earlier_starts: Vec::new(),
             replicas: 3,
             access: Default::default(),
         };
-        Member { info, status: Ok(status), own: Some(NodeProblems::default()), clock_ms: None }
+        let mut own = NodeProblems::default();
+        for peer in 1..=5 {
+            own.links.entry(NodeId(peer)).or_default().answered_ago_ms = Some(0);
+        }
+        Member { info, status: Ok(status), own: Some(own), clock_ms: None }
     }
 
     fn healthy(count: u64) -> Vec<Member> {
@@ -220,12 +224,12 @@ mod tests {
     #[test]
     fn the_remaining_voters_must_reach_each_other_in_both_directions() {
         let mut three = healthy(3);
-        three[2].status.as_mut().unwrap().round_trips_us.insert(NodeId(2), 950_000);
+        three[2].own.as_mut().unwrap().links.get_mut(&NodeId(2)).unwrap().is_broken = true;
         assert!(obstacle_among(&three, &[1]).unwrap().ends_with("n1 is to stop, n3 has no working link with n2"));
         assert_eq!(obstacle_among(&three, &[2]), None);
 
         let mut five = healthy(5);
-        five[1].status.as_mut().unwrap().round_trips_us.clear();
+        five[1].own.as_mut().unwrap().links.values_mut().for_each(|link| link.is_broken = true);
         assert_eq!(obstacle_among(&five, &[1]), None);
         assert!(obstacle_among(&five, &[1, 3]).is_some());
     }

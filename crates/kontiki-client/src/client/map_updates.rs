@@ -6,7 +6,6 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use kontiki_types::Level;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -41,7 +40,7 @@ async fn keep_map_updated(client: Weak<Shared>) {
         let Some(shared) = client.upgrade() else { return };
         // The error can be ignored: a call that needs the map refreshes it again and reports the error.
         let _ = shared.router.refresh(&Call::new(ASK_EVERY), shared.router.map.view().generation).await;
-        let node = shared.router.any_node().filter(|_| shared.router.map.view().map.level >= Level::LEASES);
+        let node = shared.router.any_node();
         drop(shared);
         pause = ASK_EVERY;
         let Some(node) = node else { continue };

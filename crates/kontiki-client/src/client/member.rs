@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use futures::future::join3;
 use kontiki_types::partitioning::ReplicaReport;
 use kontiki_types::problem::{NodeProblems, PeerLink, code};
-use kontiki_types::{CallError, Error, Level, NodeInfo, PartitionId, PartitionMap};
+use kontiki_types::{CallError, Error, NodeInfo, PartitionId, PartitionMap};
 use tokio::time::Instant;
 
 use super::Client;
@@ -14,14 +14,12 @@ use crate::endpoint::status::{NodeStatus, PartitionStatus};
 
 /// The time that a node and its peers get to connect after its start.
 const CONNECT_GRACE_MS: u64 = 3000;
-/// Older releases count a lost ping as a second, so their average round trip reaches this after about six in a row.
-const LOST_AVERAGE_US: u64 = 800_000;
 
 #[non_exhaustive]
 pub struct Member {
     pub info: NodeInfo,
     pub status: Result<NodeStatus, Error>,
-    /// What the node has found itself. `None` if it did not respond, or runs an older release.
+    /// What the node has found itself. `None` if it did not respond.
     pub own: Option<NodeProblems>,
     /// The earliest and the latest that the node's wall clock can have shown when the survey began.
     pub clock_ms: Option<RangeInclusive<u64>>,
@@ -30,13 +28,13 @@ pub struct Member {
 impl Member {
     pub(super) async fn ask(client: &Client, map: &PartitionMap, info: &NodeInfo, began: Instant) -> (Self, Vec<ReplicaReport>) {
         let own = async { (client.router().problems(map, info.id, client.call()).await, began.elapsed().as_millis() as u64) };
-        let reports = async { if map.level >= Level::SPLITS { client.reports_of(info.id, None).await } else { Ok(Vec::new()) } };
+        let reports = client.reports_of(info.id, None);
         let (status, (own, took_ms), reports) = join3(client.router().status(map, info.id, client.call()), own, reports).await;
         let status = status.and_then(|status| match &own {
             // A fault explains itself, even if it is that of another directory at the member's address.
             _ if status.fault.is_some() => Ok(status),
             _ if status.node.id != info.id => Err(CallError::unavailable(format!("{} answers at its address", status.node.id))),
-            // A node whose problems are unknown must not look healthy. An older release rejects the request instead.
+            // A node whose problems are unknown must not look healthy.
             Err(error @ CallError::Retry(_)) => Err(error.clone()),
             _ => Ok(status),
         });
@@ -70,16 +68,8 @@ impl Member {
 
     /// Returns the link from this member to another. Nothing is known about it unless both work.
     pub(super) fn link_to(&self, peer: &Self) -> PeerLink {
-        let mut link = PeerLink::default();
-        let (Some(from), Some(to)) = (self.working(), peer.working()) else { return link };
-
-        if let Some(own) = self.own.as_ref().filter(|own| !own.links.is_empty()) {
-            link = own.links.get(&peer.info.id).copied().unwrap_or_default();
-        } else {
-            // An older release reports only the average, and none for a peer that it cannot connect to.
-            link.is_broken = from.round_trips_us.get(&peer.info.id).is_none_or(|us| *us >= LOST_AVERAGE_US);
-            link.answered_ago_ms = (!link.is_broken).then_some(0);
-        }
+        let (Some(from), Some(to)) = (self.working(), peer.working()) else { return PeerLink::default() };
+        let mut link = self.own.as_ref().and_then(|own| own.links.get(&peer.info.id)).copied().unwrap_or_default();
         link.is_broken &= from.uptime_ms.min(to.uptime_ms) >= CONNECT_GRACE_MS;
         link
     }

@@ -106,7 +106,7 @@ impl Client {
 /// Internal calls for nodes.
 #[doc(hidden)]
 impl Client {
-    /// Returns a client for the namespace with this id. Any namespace other than `default` requires `Level::NAMESPACES`.
+    /// Returns a client for the namespace with this id.
     pub fn in_namespace(&self, id: NamespaceId) -> Self {
         Self { namespace: id.max(NamespaceId::DEFAULT), named_at: Version::ZERO, ..self.clone() }
     }

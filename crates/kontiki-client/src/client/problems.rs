@@ -67,12 +67,11 @@ impl Health {
         problems
     }
 
-    /// Returns the median of the nodes' clocks. Older releases report none, and the time of the newest write stands in.
+    /// Returns the median of the nodes' clocks.
     fn now_ms(&self) -> u64 {
         let mut clocks: Vec<_> = self.nodes.iter().flat_map(|node| &node.own).map(|own| own.wall_ms).collect();
         clocks.sort_unstable();
-        let written = || self.statuses().flat_map(|status| &status.partitions).map(|replica| replica.clock.ms()).max();
-        clocks.get(clocks.len() / 2).copied().or_else(written).unwrap_or_default()
+        clocks.get(clocks.len() / 2).copied().unwrap_or_default()
     }
 
     fn of_partitions(&self) -> Vec<Problem> {

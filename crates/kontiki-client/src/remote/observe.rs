@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use kontiki_proto::v1::diagnostics_client::DiagnosticsClient;
-use kontiki_proto::{EXPLAIN_METADATA, TRACEPARENT_METADATA, convert, error, v1};
-use kontiki_types::{NodeId, Reject};
+use kontiki_proto::{EXPLAIN_METADATA, TRACEPARENT_METADATA, convert, v1};
+use kontiki_types::NodeId;
+use tonic::Response;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::{Code, Response, Status};
 
 use super::Remote;
 use crate::endpoint::Answer;
@@ -42,31 +42,20 @@ pub(super) fn message<T>(response: Response<T>) -> T {
 impl Remote {
     pub(super) fn send_slow_calls(&self, timeout: Duration) -> Answer<NodeResponse> {
         let this = self.clone();
-        let too_old = |status: Status| match status.code() {
-            Code::Unimplemented => {
-                error::to_status(&Reject::invalid("the node's release records no slow calls; upgrade it").into())
-            }
-            _ => status,
-        };
         Box::pin(async move {
             let mut node = DiagnosticsClient::new(this.node.channel.clone());
             let request = this.request(v1::SlowCallsRequest {}, timeout);
-            let response =
-                this.call(timeout, false, async { node.slow_calls(request).await.map_err(too_old) }).await?.into_inner();
+            let response = this.call(timeout, false, node.slow_calls(request)).await?.into_inner();
             Ok(NodeResponse::SlowCalls(NodeId(response.node_id), response.calls.into_iter().map(Into::into).collect()))
         })
     }
 
     pub(super) fn send_problems(&self, timeout: Duration) -> Answer<NodeResponse> {
         let this = self.clone();
-        let too_old = |status: Status| match status.code() {
-            Code::Unimplemented => error::to_status(&Reject::invalid("the node's release lists no problems").into()),
-            _ => status,
-        };
         Box::pin(async move {
             let mut node = DiagnosticsClient::new(this.node.channel.clone());
             let request = this.request(v1::ProblemsRequest {}, timeout);
-            let response = this.call(timeout, false, async { node.problems(request).await.map_err(too_old) }).await?;
+            let response = this.call(timeout, false, node.problems(request)).await?;
             Ok(NodeResponse::Problems(response.into_inner().into()))
         })
     }

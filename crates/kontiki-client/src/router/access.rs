@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki_types::access::{AccessChange, Fingerprint, Refusals, Users};
-use kontiki_types::{CallError, Denial, KeyRange, Level, NodeId, PartitionId, PartitionMap};
+use kontiki_types::{CallError, Denial, KeyRange, NodeId, PartitionId, PartitionMap};
 
 use super::write::{locate_key, locate_partition};
 use super::{Aim, Call, Failure, Location, Router, Target};
@@ -16,21 +16,8 @@ pub(super) fn system(map: &PartitionMap) -> Location<()> {
 }
 
 impl Router {
-    /// Waits until the cluster level shows that all nodes support access control.
-    pub(crate) async fn await_access_level(&self, call: &mut Call) -> Result<(), CallError> {
-        loop {
-            let view = self.map.view();
-            if view.map.level >= Level::ACCESS {
-                return Ok(());
-            }
-            let why = "users need cluster level 3: a node runs an older program, or is down; `kontiki status` shows which";
-            self.refresh_and_pause(call, view.generation, why).await?;
-        }
-    }
-
     /// Returns the current access rules.
     pub(crate) async fn users(&self, with_users: bool, mut call: Call) -> Result<Users, CallError> {
-        self.await_access_level(&mut call).await?;
         let send = |target: &Target, (), time| target.endpoint.users(with_users, time);
         Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
     }
@@ -42,11 +29,8 @@ impl Router {
     }
 
     /// Changes the access rules exactly once, and returns their new version.
-    pub(crate) async fn change_access(&self, change: &AccessChange, mut call: Call) -> Result<u64, CallError> {
+    pub(crate) async fn change_access(&self, change: &AccessChange, call: Call) -> Result<u64, CallError> {
         change.check()?;
-        if change.grants().iter().any(|grant| grant.level() >= Level::NAMESPACES) {
-            self.await_namespaces(&mut call).await?;
-        }
         self.change_rules(call, |endpoint, after, time| endpoint.change_access(change.clone(), after, time)).await
     }
 

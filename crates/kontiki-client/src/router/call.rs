@@ -48,6 +48,8 @@ pub(crate) struct Call {
     pub(super) trusts_followers: bool,
     /// Whether a snapshot read goes to the leader at once if the local follower has not reached its version.
     pub(super) skips_lagging: bool,
+    /// Whether a cluster that has not reached the floor serves the call.
+    pub(super) works_below_floor: bool,
     /// Attempts made so far.
     pub(super) attempts: u32,
     pub(super) pauses: u32,
@@ -85,6 +87,7 @@ impl Call {
             confirmed: None,
             trusts_followers: false,
             skips_lagging: false,
+            works_below_floor: false,
             attempts: 0,
             pauses: 0,
             redirects: 0,

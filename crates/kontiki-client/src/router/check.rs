@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_types::check::{CheckCall, CheckReply, CheckedSpan, PageReply, PageRequest};
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Descriptor, Fault, Level, NodeId, PartitionMap, Retry};
+use kontiki_types::{CallError, Descriptor, Fault, NodeId, PartitionMap, Retry};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -23,7 +23,6 @@ impl Router {
         discard_diverged: bool,
         mut call: Call,
     ) -> Result<(Descriptor, CheckedSpan), CallError> {
-        self.await_level(Level::REPLICA_CHECKS, "replica checks", &mut call).await?;
         let place =
             |map: &PartitionMap| map.index_of(key).map_or(Location::Nowhere, |at| Location::At(at, map.partitions[at].clone()));
 

@@ -176,7 +176,7 @@ impl Router {
 
         match ask(&detour).await {
             Ok(answer) if answerer(&answer) == node => Ok(answer),
-            // The proxy answered the call itself, because it runs an older version that does not forward calls.
+            // Another node has taken over the address.
             Ok(answer) => {
                 Err(why.unwrap_or_else(|| CallError::unavailable(format!("{} answers in place of {node}", answerer(&answer)))))
             }

@@ -5,21 +5,14 @@ use std::collections::BTreeMap;
 use futures::future::try_join_all;
 use futures::{FutureExt as _, TryFutureExt as _};
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl, page_of};
-use kontiki_types::{Bytes, CallError, KeyRange, Level, PartitionId, PartitionMap, ReadLevel, Reject, Version, key, limits};
+use kontiki_types::{Bytes, CallError, KeyRange, PartitionId, PartitionMap, ReadLevel, Reject, Version, key, limits};
 use tokio::time::Instant;
 
 use super::read::shape;
 use super::write::{locate_key, locate_partition};
 use super::{Aim, Call, Failure, Location, Router, Target};
 
-const WHAT: &str = "leases and keys with a TTL";
-
 impl Router {
-    /// Waits until the cluster level supports leases.
-    pub(crate) async fn await_leases(&self, call: &mut Call) -> Result<(), CallError> {
-        self.await_level(Level::LEASES, WHAT, call).await
-    }
-
     /// Generates a random id for a new lease.
     pub(crate) fn new_lease_id(&self) -> u64 {
         // Clients with the same seed generate the same random numbers. Mix in the newest version that this client has seen, which
@@ -54,7 +47,6 @@ impl Router {
         only_look: bool,
         mut call: Call,
     ) -> Result<(Instant, Vec<u64>), Failure> {
-        self.await_leases(&mut call).await?;
         let place = |map: &PartitionMap| {
             let Some(places) = leases.iter().map(|lease| map.index_of(&lease.at)).collect::<Option<Vec<_>>>() else {
                 return Location::Nowhere;
@@ -74,7 +66,7 @@ impl Router {
 
     /// Like [`Router::renew_together`], but for leases in any partitions.
     pub(crate) async fn renew_all(&self, leases: &[LeaseRef], only_look: bool, mut call: Call) -> Result<Vec<u64>, CallError> {
-        self.await_leases(&mut call).await?;
+        self.await_floor(&mut call).await?;
         loop {
             let groups = self.group_leases(leases.iter().cloned().enumerate().collect(), |(_, lease)| lease);
             let (places, groups): (Vec<Vec<_>>, Vec<Vec<_>>) = groups.into_iter().map(|group| group.into_iter().unzip()).unzip();
@@ -92,7 +84,7 @@ impl Router {
 
     /// Returns one page of the leases whose home key is in `range`, each with its keys from all partitions.
     pub(crate) async fn leases(&self, range: &KeyRange, listing: Listing, mut call: Call) -> Result<Vec<LeaseStatus>, CallError> {
-        self.await_leases(&mut call).await?;
+        self.await_floor(&mut call).await?;
         loop {
             let view = self.map.view();
             let touched = shape(&view.map, range);
@@ -112,7 +104,6 @@ impl Router {
 
     /// Returns when a key expires, or `None` if it does not exist.
     pub(crate) async fn ttl(&self, key: &Bytes, mut call: Call) -> Result<Option<Ttl>, CallError> {
-        self.await_level(Level::COUNTERS, "reads of a remaining TTL", &mut call).await?;
         let send = |target: &Target, (), time| target.endpoint.key_ttl(target.route, key.clone(), time);
         Ok(self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), send).await.map_err(Failure::into_call)?.1)
     }

@@ -1,13 +1,16 @@
-//! Follows the cluster level (cluster version), and waits briefly for a new cluster to reach the level that a feature needs.
-//! Older nodes do not support the calls that a level introduces.
+//! Follows the cluster level (cluster version), and waits for the cluster to reach the floor, or the level that a feature needs.
+//! Older nodes do not support the calls that a level introduces, and would ignore its fields.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_types::{CallError, Level};
 
 use super::map_cache::View;
-use super::txn::LEVEL_RISES_WITHIN;
 use super::{Call, Router};
+
+/// The time within which a cluster is expected to reach the newest level that its nodes support.
+const LEVEL_RISES_WITHIN: Duration = Duration::from_secs(3);
 
 impl Router {
     /// Returns the cached map, with a cluster level that is no lower than the embedded node's. An embedded client refreshes its
@@ -25,8 +28,22 @@ impl Router {
         view
     }
 
-    /// Waits until the cluster is at `level`. `what` names the feature for the error message, in the plural.
+    /// Waits until the cluster is known to have reached the floor.
+    pub(crate) async fn await_floor(&self, call: &mut Call) -> Result<(), CallError> {
+        loop {
+            let view = self.view();
+            if view.map.level >= Level::OLDEST {
+                return Ok(());
+            }
+            let why =
+                if view.map.partitions.is_empty() { "the map is not known yet".to_owned() } else { view.map.level.below_floor() };
+            self.refresh_and_pause(call, view.generation, &why).await?;
+        }
+    }
+
+    /// Waits briefly until the cluster is at `level`. `what` names the feature for the error message, in the plural.
     pub(crate) async fn await_level(&self, level: Level, what: &str, call: &mut Call) -> Result<(), CallError> {
+        self.await_floor(call).await?;
         loop {
             let view = self.map.view();
             if view.map.level >= level {

@@ -1,6 +1,6 @@
 //! Routes the calls about readmissions and replication factors to the leader of the system partition.
 
-use kontiki_types::{CallError, Level};
+use kontiki_types::CallError;
 
 use super::access::system;
 use super::{Aim, Call, Failure, Router, Target};
@@ -9,9 +9,6 @@ use crate::endpoint::request::{NodeRequest, NodeResponse};
 impl Router {
     /// Sends a request about readmissions or replication factors. All of them are idempotent.
     pub(crate) async fn ask_membership(&self, request: NodeRequest, mut call: Call) -> Result<NodeResponse, CallError> {
-        let is_readmission = matches!(request, NodeRequest::Readmit(_) | NodeRequest::Readmissions);
-        let what = if is_readmission { "readmissions" } else { "changes of the number of replicas" };
-        self.await_level(Level::MEMBERSHIP, what, &mut call).await?;
         let send = |target: &Target, (), time| target.endpoint.handle(request.clone(), time);
         Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
     }

@@ -2,35 +2,21 @@
 //! usage.
 
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
-use kontiki_types::{CallError, Level, NodeId};
+use kontiki_types::{CallError, NodeId};
 
 use super::access::system;
 use super::{Aim, Call, Failure, Router, Target};
 
 impl Router {
-    /// Waits until all nodes support namespaces. An older node would treat every key as belonging to `default`.
-    pub(crate) async fn await_namespaces(&self, call: &mut Call) -> Result<(), CallError> {
-        self.await_level(Level::NAMESPACES, "namespaces", call).await
-    }
-
     /// Returns the current namespaces.
     pub(crate) async fn namespaces(&self, selection: &Selection, mut call: Call) -> Result<NamespaceList, CallError> {
-        self.await_namespaces(&mut call).await?;
         let send = |target: &Target, (), time| target.endpoint.namespaces(selection.clone(), time);
         Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
     }
 
     /// Changes a namespace exactly once, and returns the version of the access rules that contains the change.
-    pub(crate) async fn change_namespace(&self, change: &NamespaceChange, mut call: Call) -> Result<u64, CallError> {
+    pub(crate) async fn change_namespace(&self, change: &NamespaceChange, call: Call) -> Result<u64, CallError> {
         change.check()?;
-        match change {
-            NamespaceChange::Pin { .. } => self.await_level(Level::PINNED, "pinned namespaces", &mut call).await?,
-            NamespaceChange::Replace { .. } | NamespaceChange::PinOnce { .. } => {
-                self.await_level(Level::HARDENING, "replacements of namespaces", &mut call).await?;
-            }
-            _ if change.limits_total_bytes() => self.await_level(Level::ETCD_LIMITS, "quotas of total bytes", &mut call).await?,
-            _ => self.await_namespaces(&mut call).await?,
-        }
         self.change_rules(call, |endpoint, after, time| endpoint.change_namespace(change.clone(), after, time)).await
     }
 

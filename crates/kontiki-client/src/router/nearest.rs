@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Descriptor, Level, NodeId, PartitionId, Read, ReadLevel, Retry};
+use kontiki_types::{CallError, Descriptor, NodeId, PartitionId, Read, ReadLevel, Retry};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::debug;
@@ -87,7 +87,7 @@ impl Router {
     pub(super) fn follower_for(&self, call: &Call, target: &Target, read: Option<&Read>) -> Option<Way> {
         let map = &target.view.map;
         let local = self.peers.local();
-        if local == Some(target.node) || map.level < Level::FEW_PARTITIONS {
+        if local == Some(target.node) {
             return None;
         }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::{CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Reply};
+use kontiki_types::{CallError, NodeId, PartitionId, PartitionMap, Reject, Reply};
 
 use super::access::system;
 use super::write::{final_refusal, locate_partition};
@@ -16,13 +16,8 @@ use super::{Aim, Call, Failure, Router, Target};
 const REPARTITION_ALLOWANCE: Duration = Duration::from_secs(4);
 
 impl Router {
-    async fn await_splits(&self, call: &mut Call) -> Result<(), CallError> {
-        self.await_level(Level::SPLITS, "splits and merges", call).await
-    }
-
     /// Splits or merges partitions at a key.
     pub(crate) async fn reshape(&self, bound: Bound, at: Bytes, mut call: Call) -> Result<Reshaped, CallError> {
-        self.await_splits(&mut call).await?;
         call.allowance = REPARTITION_ALLOWANCE;
         let send = |target: &Target, (), time| target.endpoint.reshape(bound, at.clone(), time);
         let (_, reshaped) = self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?;
@@ -36,7 +31,6 @@ impl Router {
         change: SettingsChange,
         mut call: Call,
     ) -> Result<PartitionSettings, CallError> {
-        self.await_splits(&mut call).await?;
         let send = |target: &Target, (), time| target.endpoint.partition_settings(change, time);
         Ok(self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1)
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Outcome, ReadRange, StepReply, TxnStatus, TxnStep};
-use kontiki_types::{CallError, Level, NodeId, PartitionMap, Reject, Version, limits};
+use kontiki_types::{CallError, NodeId, PartitionMap, Reject, Version, limits};
 
 use super::{Aim, Call, Failure, Location, Router, Target};
 
@@ -18,41 +18,7 @@ const PROBED_ABOVE: usize = 32;
 /// The maximum backoff after a conflict is 2 to the power of this value, in ms.
 const BACKOFF_DOUBLINGS_MAX: u32 = 7;
 
-/// The time within which a new cluster is expected to reach the newest cluster level that its nodes support.
-pub(super) const LEVEL_RISES_WITHIN: Duration = Duration::from_secs(3);
-
 impl Router {
-    /// Returns whether the cluster supports transactions. If the cached map's cluster level is too low, the map is refreshed,
-    /// because the client has no other way to learn that the level has risen.
-    pub(crate) async fn has_transactions(&self, call: &Call) -> Result<bool, CallError> {
-        let view = self.map.view();
-        if view.map.level < Level::TRANSACTIONS {
-            self.refresh(call, view.generation).await?;
-        }
-        Ok(self.map.view().map.level >= Level::TRANSACTIONS)
-    }
-
-    /// Waits until the cluster supports transactions. If they are still unsupported after a short wait, as during an upgrade,
-    /// fails with `refusal` if that is given.
-    pub(crate) async fn await_transactions(&self, call: &mut Call, mut refusal: Option<Reject>) -> Result<(), CallError> {
-        loop {
-            let view = self.map.view();
-            if view.map.level >= Level::TRANSACTIONS {
-                return Ok(());
-            }
-            if call.elapsed() >= LEVEL_RISES_WITHIN.min(call.left() / 2)
-                && !call.may_be_applied
-                && refusal.is_some()
-                && matches!(self.has_transactions(call).await, Ok(false))
-                && let Some(refusal) = refusal.take()
-            {
-                return Err(refusal.into());
-            }
-            let why = "transactions need cluster level 5: a node runs an older program, or is down; `kontiki status` shows which";
-            self.refresh_and_pause(call, view.generation, why).await?;
-        }
-    }
-
     /// Returns a random backoff for the given number of consecutive conflicts.
     /// Unlike the backoff between attempts, it may be zero, because the conflicting transaction may have finished already.
     pub(crate) fn backoff(&self, conflicts: u32) -> Duration {
@@ -62,7 +28,6 @@ impl Router {
     /// Returns whether the ranges are unchanged since they were read. If so, raises each range's `since` to the highest
     /// version at which it is known to be unchanged.
     pub(crate) async fn validate(&self, reads: &mut [&mut ReadRange], mut call: Call) -> Result<bool, CallError> {
-        self.await_transactions(&mut call, None).await?;
         loop {
             let view = self.map.view();
             let Some(subranges) = reads.iter().map(|read| view.map.cut(&read.range)).collect::<Option<Vec<_>>>() else {

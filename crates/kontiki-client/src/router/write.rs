@@ -4,12 +4,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt as _;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    CallError, Condition, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Reject, RequestId, SessionId, Version,
-    WriteReply, limits,
+    CallError, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Reject, RequestId, SessionId, Version, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -53,11 +51,8 @@ impl Router {
         let allowance = limits::replication_allowance(txn.size_bytes());
 
         // Older nodes cannot decode newer operations, so wait until all members support them.
-        match txn.ops().map(Op::level).max().unwrap_or_default() {
-            Level::TOUCH => Box::pin(self.await_level(Level::TOUCH, "touches", call)).await?,
-            Level::LEASES => Box::pin(self.await_leases(call)).await?,
-            Level::COUNTERS => Box::pin(self.await_level(Level::COUNTERS, "adds and puts that keep a TTL", call)).await?,
-            _ => {}
+        if txn.ops().any(|op| op.level() == Level::TOUCH) {
+            Box::pin(self.await_level(Level::TOUCH, "touches", call)).await?;
         }
 
         // Order the write after everything that this client has seen, in any partition.
@@ -75,9 +70,6 @@ impl Router {
                 Err(Failure::Across(reject)) if call.may_be_applied => return Err(call.final_error(reject.into()).into()),
                 Err(failure) => return Err(failure),
             };
-            if target.view.map.level < Level::TRANSACTIONS && needs_transactions(txn, &others) {
-                Box::pin(self.await_transactions(call, crossing(&target.view.map, txn))).await?;
-            }
             call.allowance = if others.is_empty() { allowance } else { allowance * COORDINATED_ALLOWANCES };
 
             // Take a sequence number, and keep it across attempts, so that the partition recognises a retry. Usually a session is
@@ -257,6 +249,8 @@ impl Router {
 
     /// Changes the nodes of the cluster, or the replicas of a partition.
     pub(crate) async fn change_cluster(&self, change: ClusterChange, mut call: Call) -> Result<Option<Joined>, CallError> {
+        // A cluster rises to the floor only once its dead members are removed.
+        call.works_below_floor = true;
         let partition = change.partition();
         let send = |target: &Target, (), time| final_refusal(target.endpoint.change_cluster(change.clone(), time));
         let answer = self.perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), send).await;
@@ -304,19 +298,4 @@ fn place(map: &PartitionMap, txn: &Txn, extent: Extent) -> Location<Vec<Partitio
     }
     let Some(parts) = txn.cut(map) else { return Location::Nowhere };
     Location::At(at, parts.into_keys().filter(|other| *other != at).map(|other| map.partitions[other].id).collect())
-}
-
-/// Returns whether a write needs a cluster that supports transactions. `others` lists its partitions except the coordinating one.
-fn needs_transactions(txn: &Txn, others: &[PartitionId]) -> bool {
-    !others.is_empty() || txn.otherwise.is_some() || txn.write.level() > Level::FIRST
-}
-
-/// Returns the rejection for a multi-partition write in a cluster that does not support transactions.
-fn crossing(map: &PartitionMap, txn: &Txn) -> Option<Reject> {
-    let mut parts = txn.cut(map)?.into_iter().filter_map(|(at, part)| {
-        let key = part.ops().map(Op::key).chain(part.conditions().map(Condition::key)).next()?;
-        Some((Bytes::copy_from_slice(key), map.partitions[at].id))
-    });
-    let ((key_a, first), (key_b, second)) = parts.next().zip(parts.next())?;
-    Some(Reject::CrossPartition { key_a, first, key_b, second })
 }

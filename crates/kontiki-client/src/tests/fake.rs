@@ -126,6 +126,7 @@ impl Cluster {
     pub(super) fn new(boundaries: &[&'static str]) -> Self {
         let boundaries: Vec<Bytes> = boundaries.iter().map(|boundary| Bytes::from_static(boundary.as_bytes())).collect();
         let cluster = Self::default();
+        cluster.state().level = Level::NEWEST;
         for descriptor in initial_partitions(&boundaries, &NODES) {
             let partition = Partition {
                 leader: Some(NodeId(1)),
@@ -303,7 +304,7 @@ impl Partition {
             let found = self.get(condition.key(), u64::MAX);
             let holds = match condition {
                 Condition::VersionAbove { .. } | Condition::VersionBelow { .. } | Condition::Unchanged { .. } => {
-                    unreachable!("not sent at cluster level 1")
+                    unreachable!("no test sends these")
                 }
                 Condition::Exists { .. } => found.is_some(),
                 Condition::Absent { .. } => found.is_none(),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki_types::{Level, NodeId};
+use kontiki_types::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::fake::Cluster;
@@ -12,7 +12,6 @@ use crate::Client;
 /// Returns a cluster that stores one key, with node 1 as the leader.
 async fn cluster() -> Cluster {
     let cluster = Cluster::new(&[]);
-    cluster.state().level = Level::FEW_PARTITIONS;
     cluster.client(options()).put("k", "v").await.expect("written");
     cluster
 }
@@ -25,16 +24,11 @@ async fn asked(cluster: &Cluster, client: &Client) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_embedded_client_reads_its_own_replica_once_the_cluster_level_allows_it() {
+async fn an_embedded_client_reads_its_own_replica() {
     let cluster = cluster().await;
     for node in 1..=3 {
         assert_eq!(asked(&cluster, &cluster.embedded(node, options())).await, [node]);
     }
-    cluster.state().level = Level::COUNTERS;
-    let client = cluster.embedded(2, options());
-    assert_eq!(asked(&cluster, &client).await, [1]);
-    cluster.state().level = Level::FEW_PARTITIONS;
-    assert_eq!(asked(&cluster, &client).await, [2], "no error has made the client refresh its map");
 }
 
 #[tokio::test(start_paused = true)]

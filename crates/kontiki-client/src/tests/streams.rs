@@ -47,17 +47,6 @@ async fn calls_in_company_are_packed_and_a_lone_one_uses_the_stream_too() {
     assert!(seen().0 > calls + 1);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_node_that_knows_no_streams_is_called_as_before() {
-    let pipes = Pipes::new(&Cluster::new(&[]));
-    pipes.streams.are_unknown.store(true, Ordering::SeqCst);
-    let client = connect(&pipes).await;
-    for round in 0..5 {
-        put_together(&client, 20, round).await;
-    }
-    assert_eq!(pipes.streams.opened.load(Ordering::SeqCst), 1, "it is asked once");
-}
-
 /// Returns an endpoint with an open stream, which it opens by making concurrent calls.
 async fn in_company(pipes: &std::sync::Arc<Pipes>) -> Remote {
     let remote = Remote::new("node-1:7601", pipes.dial(), &options()).expect("an address");

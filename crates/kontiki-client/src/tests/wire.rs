@@ -1,10 +1,12 @@
 //! The fake cluster behind real gRPC, using tonic over in-memory pipes. Everything that works through function calls must
 //! work over the wire, and transport failures must be classified correctly.
 
+mod access;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use kontiki_proto::convert::{self, Answerer, Asked};
 use kontiki_proto::error::{to_failure, to_status};
+use kontiki_proto::v1::access_server::AccessServer;
 use kontiki_proto::v1::cluster_server::{Cluster as ClusterApi, ClusterServer};
 use kontiki_proto::v1::kv_server::{Kv, KvServer};
 use kontiki_proto::v1::stream_answer::Response as Answer;
@@ -62,9 +65,6 @@ impl Entry {
 /// Counters and settings for the multiplexed call streams.
 #[derive(Default)]
 pub(super) struct Streams {
-    /// Simulates nodes of an older version, which do not support the streams.
-    pub(super) are_unknown: AtomicBool,
-    pub(super) opened: AtomicU32,
     pub(super) messages: AtomicU32,
     pub(super) calls: AtomicU32,
 }
@@ -98,7 +98,10 @@ impl Service {
         }
 
         let result = match call.request.expect("a known kind") {
-            Question::Validate(_) | Question::Step(_) | Question::Pinned(_) => unreachable!("not sent at cluster level 1"),
+            Question::Step(_) | Question::Pinned(_) => unreachable!("no part of these tests"),
+            Question::Validate(message) => {
+                self.validate(Request::new(message)).await.map(|answer| Answer::Validate(answer.into_inner()))
+            }
             Question::Get(message) => self.get(Request::new(message)).await.map(|answer| Answer::Get(answer.into_inner())),
             Question::BatchGet(message) => {
                 self.batch_get(Request::new(message)).await.map(|answer| Answer::BatchGet(answer.into_inner()))
@@ -115,15 +118,15 @@ impl Service {
 #[tonic::async_trait]
 impl Kv for Service {
     async fn validate(&self, _: Request<v1::ValidateRequest>) -> Result<Response<v1::ValidateResponse>, Status> {
-        Err(Status::unimplemented("a node of cluster level 1"))
+        Ok(Response::new(v1::ValidateResponse { header: Some(Default::default()), unchanged: false }))
     }
 
     async fn step(&self, _: Request<v1::StepRequest>) -> Result<Response<v1::StepResponse>, Status> {
-        Err(Status::unimplemented("a node of cluster level 1"))
+        Err(Status::unimplemented("no part of these tests"))
     }
 
     async fn transactions(&self, _: Request<v1::TransactionsRequest>) -> Result<Response<v1::TransactionsResponse>, Status> {
-        Err(Status::unimplemented("a node of cluster level 1"))
+        Err(Status::unimplemented("no part of these tests"))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
@@ -184,10 +187,6 @@ impl Kv for Service {
     }
     type StreamStream = BoxStream<'static, Result<v1::StreamResponse, Status>>;
     async fn stream(&self, request: Request<Streaming<v1::StreamRequest>>) -> Result<Response<Self::StreamStream>, Status> {
-        self.streams.opened.fetch_add(1, Ordering::SeqCst);
-        if self.streams.are_unknown.load(Ordering::SeqCst) {
-            return Err(Status::unimplemented(""));
-        }
         let service = self.clone();
         let streams = self.streams.clone();
         let calls = request.into_inner().take_while(|message| std::future::ready(message.is_ok())).flat_map(move |message| {
@@ -392,9 +391,11 @@ impl Dial for Dialer {
             let kvs = NODES.map(kv);
 
             let clusters = NODES.map(|id| ClusterServer::new(service(id)));
+            let accesses = NODES.map(|_| AccessServer::new(access::Open));
             let passed_on = &pipes.passed_on;
             let server = tonic::transport::Server::builder()
                 .add_service(PassingOn { entry: entry.clone(), nodes: kvs, passed_on: passed_on.clone() })
+                .add_service(PassingOn { entry: entry.clone(), nodes: accesses, passed_on: passed_on.clone() })
                 .add_service(PassingOn { entry, nodes: clusters, passed_on: passed_on.clone() });
             let incoming = stream::once(async move { Ok::<_, io::Error>(end) }).chain(stream::pending());
             tokio::spawn(async move { server.serve_with_incoming(incoming).await.expect("serves") });

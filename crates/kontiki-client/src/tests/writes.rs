@@ -229,18 +229,16 @@ async fn a_failed_condition_names_the_users_key_and_its_version() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_atomic_write_stays_in_one_partition_of_an_older_cluster() {
-    let cluster = Cluster::new(&["m"]);
+async fn nothing_is_sent_to_a_cluster_below_the_floor() {
+    let cluster = Cluster::new(&[]);
+    cluster.state().level = kontiki_types::Level::FIRST;
     let client = cluster.client(options());
-    let error = client.write(WriteBatch::new().put("a", "1").put("z", "1")).await.expect_err("two partitions");
-    assert_eq!(error.kind(), ErrorKind::Invalid);
-    let Some(Reject::CrossPartition { key_a, first, key_b, second }) = error.reject() else { panic!("{error:?}") };
-    assert_eq!((key_a.as_ref(), key_b.as_ref()), (b"a".as_slice(), b"z".as_slice()));
-    assert_eq!((*first, *second), (PartitionId(2), PartitionId(3)));
-    let error = client.write(WriteBatch::new().delete_range("a", "z")).await.expect_err("crosses");
-    assert!(matches!(error.reject(), Some(Reject::CrossPartition { .. })), "{error}");
-    client.write(WriteBatch::new().delete_range("a", "m").put("b", "1")).await.expect("inside");
-    assert_eq!(cluster.writes_asked().len(), 1, "the others were refused before anything was sent");
+    let error = client.put("k", "1").await.expect_err("its nodes could ignore a part of the request");
+    assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("run this version on all members"), "{error}");
+    assert!(cluster.state().asked.is_empty() && cluster.state().sessions_opened == 0);
+
+    cluster.state().level = kontiki_types::Level::OLDEST;
+    client.put("k", "1").await.expect("the client notices that the level has risen");
 }
 
 #[tokio::test(start_paused = true)]

@@ -32,7 +32,6 @@ fn row(partition: &Partition, shows_keys: bool) -> Markup {
             td { @for (node, state) in &partition.replicas { span class={ "chip " (state.word()) } title=(state.word()) { (node) } } }
             @if let Some(figures) = &partition.figures {
                 td.number { @if figures.is_size_unverified { "~" } (text::size(figures.size_bytes)) }
-                // A leader that runs an older version of Kontiki does not report `stored_bytes`.
                 td.number { @if let Some(bytes) = figures.stored_bytes { (text::size(bytes)) } @else { "–" } }
                 td.number { (text::load(figures.load_us)) }
             } @else {

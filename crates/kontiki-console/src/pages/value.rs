@@ -1,6 +1,6 @@
 //! One key: its value as text or as a hex dump, its earlier versions, and the value as a file.
 
-use kontiki_client::{Client, Error, Level, ReadLevel, Row, Ttl, Version};
+use kontiki_client::{Client, Error, ReadLevel, Row, Ttl, Version};
 use maud::{Markup, html};
 
 use super::{ANY_AGE, PageContent, keys, may_read_stale, stale_notice};
@@ -39,7 +39,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
     }
 
     // The value is worth showing even if its expiry cannot be read.
-    let has_ttl = query.at.is_none() && !is_stale && client.map().level >= Level::COUNTERS;
+    let has_ttl = query.at.is_none() && !is_stale;
     let ttl = if has_ttl { client.ttl(query.key.clone()).await.ok().flatten() } else { None };
     let earlier = query.link("value").with("key", &query.key).at(Version(row.version.0.saturating_sub(1)));
     Ok(PageContent::Page(html! {

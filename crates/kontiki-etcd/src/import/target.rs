@@ -3,11 +3,9 @@
 
 use bytes::Bytes;
 use kontiki_client::Client;
-use kontiki_types::limits::{
-    PINNED_CHANGE_BYTES_MAX, PINNED_IMPORT_BYTES_MAX, PINNED_RAISED_BYTES_MAX, PINNED_REQUEST_BYTES_MAX,
-};
+use kontiki_types::limits::{PINNED_RAISED_BYTES_MAX, PINNED_REQUEST_BYTES_MAX};
 use kontiki_types::pinned::{Call, Change, Import, Pair, PinnedStep, Refusal, Revision};
-use kontiki_types::{Error, ErrorKind, KeyRange, Level, key};
+use kontiki_types::{Error, ErrorKind, KeyRange, key};
 
 /// The total size of key-value pairs at which a batch is full.
 pub(super) const STEP_BYTES: usize = 1024 * 1024;
@@ -17,8 +15,6 @@ const SHOWN_BYTES_MAX: usize = 512;
 /// A namespace that is being filled by an import. It rejects client writes until [`Target::finish`].
 pub struct Target {
     client: Client,
-    /// The cluster's level when the copy began.
-    level: Level,
     revision: Revision,
     /// All pairs before this key have been copied.
     copied: Bytes,
@@ -30,8 +26,7 @@ impl Target {
     /// Starts a copy into the client's namespace. `source` is the id of the source store, and `revision` is the revision
     /// being copied.
     pub async fn begin(client: Client, source: u64, revision: Revision) -> Result<Self, Error> {
-        let level = client.refresh_map().await?.level;
-        let target = Self { client, level, revision, copied: Bytes::new(), waiting: Vec::new(), waiting_bytes: 0 };
+        let target = Self { client, revision, copied: Bytes::new(), waiting: Vec::new(), waiting_bytes: 0 };
         target.step(Import::Begin { source, revision }).await?;
         Ok(target)
     }
@@ -47,31 +42,15 @@ impl Target {
         Err(Error::new(ErrorKind::Invalid, format!("the namespace, at revision {}, {why}; {advice}", answer.revision)))
     }
 
-    /// Returns the maximum size of a revision that can be replayed.
-    pub(super) fn revision_bytes_max(&self) -> usize {
-        if self.level < Level::ETCD_LIMITS { PINNED_IMPORT_BYTES_MAX } else { PINNED_CHANGE_BYTES_MAX }
-    }
-
     /// Checks that the namespace can hold a key-value pair. The error names the key.
-    pub(super) fn check(&self, pair: &Pair) -> Result<(), Error> {
+    pub(super) fn check(pair: &Pair) -> Result<(), Error> {
         let key_bytes = pair.key.len();
         let bytes = pair.key.len() + pair.value.len();
-        let level = self.level;
-
-        // A batch also holds the bounds of its range: the successor of the previous batch's last key, and the successor of this
-        // batch's last key.
-        let room = self.revision_bytes_max().saturating_sub(size_of::<Pair>() + self.copied.len() + key_bytes + 1);
         let shrink = "shorten or delete it in the source, and run the command again";
         let why = if key_bytes > PINNED_REQUEST_BYTES_MAX {
             format!("has {key_bytes} bytes, and the limit is {PINNED_REQUEST_BYTES_MAX}; {shrink}")
         } else if bytes > PINNED_RAISED_BYTES_MAX {
             format!("has {bytes} bytes with its value, and the limit is {PINNED_RAISED_BYTES_MAX}; {shrink}")
-        } else if level < Level::ETCD_LIMITS && bytes > room {
-            format!(
-                "has {bytes} bytes with its value, and the limit at cluster level {level} is {room}; level {} allows \
-                 {PINNED_RAISED_BYTES_MAX}, so upgrade all nodes, and run the command again",
-                Level::ETCD_LIMITS
-            )
         } else {
             return Ok(());
         };
@@ -88,7 +67,7 @@ impl Target {
         {
             self.copy_upto(key::successor(&last.key)).await?;
         }
-        self.check(&pair)?;
+        Self::check(&pair)?;
         self.waiting_bytes += pair.size_bytes();
         self.waiting.push(pair);
         Ok(())

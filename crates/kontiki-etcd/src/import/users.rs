@@ -9,7 +9,7 @@ use kontiki_types::access::{Mode, ROOT, Rules};
 use kontiki_types::logins::{LoginChange, Logins, Password};
 use kontiki_types::namespace::Selection;
 use kontiki_types::pinned::{Call, Freshness, Query};
-use kontiki_types::{Descriptor, Error, ErrorKind, Level, key};
+use kontiki_types::{Descriptor, Error, ErrorKind, key};
 use tonic::{Code, Status};
 
 use super::{ALL, RANGE, Source, Target};
@@ -192,8 +192,7 @@ impl Users {
         if !self.logins.enabled {
             return Ok(());
         }
-        let has_logins = client.refresh_map().await?.level >= Level::LOGINS && client.logins().await?.enabled;
-        if has_logins || client.users().await?.mode == Mode::Closed {
+        if client.logins().await?.enabled || client.users().await?.mode == Mode::Closed {
             return Ok(());
         }
         let or = if self.is_listed { "" } else { ", or import as a user with the role root, which brings the users along" };

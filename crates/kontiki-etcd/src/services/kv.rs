@@ -1,6 +1,5 @@
 //! `etcdserverpb.KV`. Each call except `Compact` is one transaction of the partition.
 
-use kontiki_types::Level;
 use kontiki_types::pinned::{Body, Change, Op, OpReply, Query, Range, Refusal, Revision, Txn, TxnReply};
 use prost::Message;
 use tonic::Status;
@@ -19,22 +18,9 @@ pub(super) fn check_size(call: &Call, request: &impl Message) -> Result<(), Stat
     }
 }
 
-/// Refuses a transaction that not all nodes support yet. If it were sent to the leader, the caller would get only a timeout.
-fn check_level(call: &Call, txn: &Txn) -> Result<(), Status> {
-    let needed = txn.level();
-    let Some(level) = (needed > Level::PINNED).then(|| call.store.host.map().level).filter(|level| *level < needed) else {
-        return Ok(());
-    };
-    Err(Status::invalid_argument(format!(
-        "kontiki: more than 128 operations or 4 MiB need cluster level {needed}, and the cluster is at {level}; `kontiki status` \
-         shows why"
-    )))
-}
-
 /// Runs a transaction. A read-only transaction needs no log entry.
 pub(super) async fn run(call: &Call, txn: Txn, is_serializable: bool) -> Result<(Revision, TxnReply), Status> {
     txn.check_raised().map_err(refused)?;
-    check_level(call, &txn)?;
     let answer =
         if txn.writes() { call.change(Change::Txn(txn)).await } else { call.query(Query::Read(txn), is_serializable).await };
     if let (revision, Body::Txn(reply)) = answer? { Ok((revision, reply)) } else { Err(mixed_up()) }

@@ -7,7 +7,7 @@ use kontiki_placement::{Classifier, Step, View, plan};
 use kontiki_types::partition::initial_partitions;
 use kontiki_types::partitioning::Figures;
 use kontiki_types::replication::Replication;
-use kontiki_types::{Descriptor, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap};
+use kontiki_types::{Descriptor, KeyRange, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -19,10 +19,10 @@ const STEPS_MAX: usize = 600;
 /// Returns a healthy cluster with a node in each of `zones`. Node 1 leads all partitions.
 fn cluster(zones: &[&str], partitions: Vec<Descriptor>) -> View {
     let info = |(id, zone): (u64, &&str)| NodeInfo { id: NodeId(id), zone: (*zone).to_owned(), ..NodeInfo::default() };
-    let map = PartitionMap { level: Level::NEWEST, ..PartitionMap::new(partitions, (1..).zip(zones).map(info).collect()) };
+    let map = PartitionMap::new(partitions, (1..).zip(zones).map(info).collect());
     let leaders = map.partitions.iter().map(|descriptor| (descriptor.id, NodeId(1))).collect();
     let alive = map.nodes.iter().map(|node| node.id).collect();
-    let mut view = View { map, leaders, alive, may_reshape: true, ..View::default() };
+    let mut view = View { map, leaders, alive, ..View::default() };
     view.settings.merge = true;
     view
 }

@@ -7,7 +7,7 @@ use kontiki_placement::load::Periods;
 use kontiki_placement::{Classifier, LeaderPolicy, Step, View, plan_round};
 use kontiki_types::partition::{even_boundaries, initial_partitions};
 use kontiki_types::partitioning::{Capacity, Figures};
-use kontiki_types::{Level, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap};
+use kontiki_types::{NodeId, NodeInfo, NodeState, PartitionId, PartitionMap};
 use proptest::prelude::*;
 
 use super::{STEPS_MAX, a_start, fill_caught_up, finish_changes};
@@ -38,10 +38,8 @@ impl World {
             leaders: descriptors.iter().map(|descriptor| (descriptor.id, descriptor.replicas[0].node)).collect(),
             map: PartitionMap::new(descriptors, ids.iter().map(info).collect()),
             alive: ids.iter().copied().collect(),
-            may_reshape: true,
             ..View::default()
         };
-        view.map.level = Level::NEWEST;
         fill_caught_up(&mut view);
 
         let classifier = Classifier::default();

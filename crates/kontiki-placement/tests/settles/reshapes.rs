@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_placement::{Classifier, Step, View, plan};
 use kontiki_types::partitioning::{BoundaryReason, Figures, Hot, SplitLimit};
-use kontiki_types::{Bytes, Descriptor, KeyRange, Level, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap, key};
+use kontiki_types::{Bytes, Descriptor, KeyRange, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap, key};
 use proptest::prelude::*;
 use proptest::sample::subsequence;
 
@@ -65,9 +65,10 @@ fn middle(amounts: &[u64], descriptor: &Descriptor) -> Option<(Bytes, u64)> {
 impl World {
     fn new(nodes: u64, cuts: &[u8], sizes: Vec<u64>, loads: Vec<u64>) -> Self {
         let infos = (1..=nodes).map(|id| NodeInfo { id: NodeId(id), addr: format!("host{id}:7600"), ..NodeInfo::default() });
-        let mut view = View { map: PartitionMap::new(vec![], infos.collect()), factor: 3, may_reshape: true, ..View::default() };
+        let mut view = View { map: PartitionMap::new(vec![], infos.collect()), factor: 3, ..View::default() };
         view.alive = (1..=nodes).map(NodeId).collect();
         view.settings.split_size = SplitLimit::At(SIZE_LIMIT_BYTES);
+        view.settings.split_load = SplitLimit::At(LOAD_LIMIT_US / 1000);
         let bounds: Vec<_> = [&[0], cuts, &[KEYS]].concat();
         for (id, pair) in (2..).zip(bounds.windows(2)) {
             let held: Vec<_> = (0..3).map(|at| NodeId((u64::from(pair[0]) + at) % nodes + 1)).collect();
@@ -143,7 +144,8 @@ impl World {
 
         // With adaptive limits, the small remainders of two splits may be merged with each other.
         prop_assert!(
-            self.view.map.level >= Level::FEW_PARTITIONS || made.is_disjoint(&removed),
+            [self.view.settings.split_size, self.view.settings.split_load].contains(&SplitLimit::Auto)
+                || made.is_disjoint(&removed),
             "cuts were made and removed: {steps:?}"
         );
         prop_assert!(removed.is_disjoint(&self.view.cuts), "a user's cut was removed: {steps:?}");

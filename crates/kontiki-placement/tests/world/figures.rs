@@ -57,7 +57,6 @@ impl Reports {
                         "size" => view.settings.split_size = limit(value, MIB)?,
                         "load" => view.settings.split_load = limit(value, 1)?,
                         "merge" => view.settings.merge = value == "on",
-                        "level" => view.may_reshape = value == "new",
                         other => return Err(format!("unknown setting {other}").into()),
                     }
                 }

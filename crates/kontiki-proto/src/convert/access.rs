@@ -7,7 +7,7 @@ use kontiki_types::access::{
     AccessChange, AccessStatus, AuditRow, AuthorityId, Fingerprint, Grant, Keyless, Mode, Refusal, Refusals, Right, User,
     UserKey, Users,
 };
-use kontiki_types::{Level, NamespaceId, NodeId, Reject};
+use kontiki_types::{NamespaceId, NodeId, Reject};
 
 use crate::v1;
 use crate::v1::change_access_request::{Change, SetMode, UserAndGrants, UserAndKey};
@@ -38,7 +38,7 @@ fn grants_to(grants: &[Grant]) -> Vec<v1::Grant> {
             Right::Admin => v1::Right::Admin,
             Right::Observe => v1::Right::Observe,
         };
-        let namespace_id = grant.namespace().filter(|_| grant.level() >= Level::NAMESPACES).map_or(0, |id| id.0);
+        let namespace_id = grant.named_namespace().map_or(0, |id| id.0);
         v1::Grant { right: right.into(), prefix: grant.prefix().cloned(), namespace_id }
     };
     grants.iter().map(one).collect()

@@ -42,8 +42,8 @@ pub mod read_level {
 /// The strongest read level.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Linearizable {
-    /// Allows a follower to serve a `Get` or `BatchGet` that has a route. After any error, retry at the leader. An older node that
-    /// does not know this field returns NOT_LEADER. Ignored without a route.
+    /// Allows a follower to serve a `Get` or `BatchGet` that has a route. After any error, retry at the leader.
+    /// Ignored without a route.
     #[prost(bool, tag = "1")]
     pub allow_follower: bool,
 }
@@ -82,7 +82,7 @@ pub struct Epoch {
     pub bounds: u64,
 }
 /// Identifies a client. Copy it unchanged from the response to `OpenSession`, and never share it between clients. It is valid for
-/// all keys. Below cluster level 10, it is valid only in the partition that opened it.
+/// all keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Session {
     /// The partition that opened it.
@@ -198,7 +198,7 @@ pub struct Lookup {
     #[prost(message, optional, tag = "1")]
     pub row: ::core::option::Option<Row>,
     /// The version at which this key was read, for use in `ReadRange.since_version`. It is 0 if the request had a `route`, in which
-    /// case `header.clock` has that version. It is also 0 if the node supports no cluster level above 11.
+    /// case `header.clock` has that version.
     #[prost(uint64, tag = "2")]
     pub clock: u64,
 }
@@ -357,7 +357,7 @@ pub struct ScanRequest {
     #[prost(message, optional, tag = "8")]
     pub level: ::core::option::Option<ReadLevel>,
     /// Declares that `snapshot_version` will not be used for the keys beyond the last row. If the first partition fills a `limit` of
-    /// up to 1024 rows, no other partition is then asked. Nodes older than 0.1.10 ignore this field.
+    /// up to 1024 rows, no other partition is then asked.
     #[prost(bool, tag = "9")]
     pub not_resumable: bool,
     /// For smart clients only. If set, the stream contains exactly one page, from this partition.
@@ -528,8 +528,7 @@ pub mod condition {
         #[prost(uint64, tag = "7")]
         VersionBelow(u64),
         /// No key in a range was written or deleted since a version. In each partition, a write can have at most 1024 such
-        /// conditions, which together cover at most 65536 keys. A range that the write also deletes can cover at most 4096 keys. Below
-        /// cluster level 17, so can any range, and a write can have at most 16.
+        /// conditions, which together cover at most 65536 keys. A range that the write also deletes can cover at most 4096 keys.
         #[prost(message, tag = "8")]
         Unchanged(super::Unchanged),
     }
@@ -677,28 +676,26 @@ pub mod op {
         /// Deletes a range. A write can have at most 4 range deletes, and each deletes at most 4096 keys per partition.
         #[prost(message, tag = "3")]
         DeleteRange(super::DeleteRangeOp),
-        /// Sets a key with a TTL or a lease. Returns a `PutResult`. Requires cluster level 7.
+        /// Sets a key with a TTL or a lease. Returns a `PutResult`.
         #[prost(message, tag = "4")]
         PutFor(super::PutForOp),
-        /// Creates a key that sorts after all keys appended earlier under the prefix. Returns a `PutResult`. Requires cluster level 7.
+        /// Creates a key that sorts after all keys appended earlier under the prefix. Returns a `PutResult`.
         #[prost(message, tag = "5")]
         Append(super::AppendOp),
         /// Grants a lease, or renews it if it exists. Takes effect before the write's other operations. Returns a `PutResult`.
-        /// Requires cluster level 7.
         #[prost(message, tag = "6")]
         Grant(super::GrantOp),
-        /// Revokes a lease and deletes its keys. Returns a `DeleteResult`. Requires cluster level 7.
+        /// Revokes a lease and deletes its keys. Returns a `DeleteResult`.
         #[prost(message, tag = "7")]
         EndLease(super::LeaseRef),
         /// Like `delete_range`, for the keys that start with a prefix. A node that does not support it rejects the whole write.
         #[prost(message, tag = "8")]
         DeletePrefix(super::DeletePrefixOp),
-        /// Adds to a counter. Requires cluster level 12. An older node rejects the whole write.
+        /// Adds to a counter.
         #[prost(message, tag = "9")]
         Add(super::AddOp),
         /// Sets a key, and keeps its remaining TTL or its lease. Returns a `PutResult`. From cluster level 18, the write fails with
         /// CONDITION_FAILED if the key is absent, even if it has an else branch.
-        /// Requires cluster level 12. An older node rejects the whole write.
         #[prost(message, tag = "10")]
         PutKeepingTtl(super::PutOp),
         /// Gives a key a new TTL. Returns a `PutResult`. Requires cluster level 18. An older node rejects the whole write.
@@ -1312,8 +1309,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Kv", "DeleteRange"));
             self.inner.unary(req, path, codec).await
         }
-        /// Deletes all keys that start with a prefix, page by page like `DeleteRange`. An empty prefix is rejected. A node that supports
-        /// no cluster level above 9 returns UNIMPLEMENTED and deletes nothing.
+        /// Deletes all keys that start with a prefix, page by page like `DeleteRange`. An empty prefix is rejected.
         ///   grpcurl -plaintext -d '{"prefix":"dXNlci8="}' 127.0.0.1:7601 kontiki.v1.Kv/DeletePrefix
         pub async fn delete_prefix(
             &mut self,
@@ -1607,8 +1603,7 @@ pub mod kv_server {
             tonic::Response<super::DeleteRangeResponse>,
             tonic::Status,
         >;
-        /// Deletes all keys that start with a prefix, page by page like `DeleteRange`. An empty prefix is rejected. A node that supports
-        /// no cluster level above 9 returns UNIMPLEMENTED and deletes nothing.
+        /// Deletes all keys that start with a prefix, page by page like `DeleteRange`. An empty prefix is rejected.
         ///   grpcurl -plaintext -d '{"prefix":"dXNlci8="}' 127.0.0.1:7601 kontiki.v1.Kv/DeletePrefix
         async fn delete_prefix(
             &self,
@@ -2907,7 +2902,7 @@ pub mod access_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Manages the access rules: the users, their keys and grants, and the access mode. Changes require cluster level 3.
+    /// Manages the access rules: the users, their keys and grants, and the access mode.
     #[derive(Debug, Clone)]
     pub struct AccessClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3094,7 +3089,7 @@ pub mod access_client {
                 .insert(GrpcMethod::new("kontiki.v1.Access", "Refusals"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the certificate keys of removed nodes, for use in a backup. Requires `admin` and cluster level 10.
+        /// Lists the certificate keys of removed nodes, for use in a backup. Requires `admin`.
         pub async fn revoked_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokedKeysRequest>,
@@ -3141,8 +3136,8 @@ pub mod access_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Access", "Audit"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns etcd's accounts and roles, for use in a backup. Only the leader of the system partition serves it. Requires cluster
-        /// level 16. Other programs should use etcd's `Auth` service (docs/etcd/migrate.md).
+        /// Returns etcd's accounts and roles, for use in a backup. Only the leader of the system partition serves it. Other
+        /// programs should use etcd's `Auth` service (docs/etcd/migrate.md).
         pub async fn logins(
             &mut self,
             request: impl tonic::IntoRequest<super::LoginsRequest>,
@@ -3239,7 +3234,7 @@ pub mod access_server {
             tonic::Response<super::RefusalsResponse>,
             tonic::Status,
         >;
-        /// Lists the certificate keys of removed nodes, for use in a backup. Requires `admin` and cluster level 10.
+        /// Lists the certificate keys of removed nodes, for use in a backup. Requires `admin`.
         async fn revoked_keys(
             &self,
             request: tonic::Request<super::RevokedKeysRequest>,
@@ -3258,8 +3253,8 @@ pub mod access_server {
             &self,
             request: tonic::Request<super::AuditRequest>,
         ) -> std::result::Result<tonic::Response<Self::AuditStream>, tonic::Status>;
-        /// Returns etcd's accounts and roles, for use in a backup. Only the leader of the system partition serves it. Requires cluster
-        /// level 16. Other programs should use etcd's `Auth` service (docs/etcd/migrate.md).
+        /// Returns etcd's accounts and roles, for use in a backup. Only the leader of the system partition serves it. Other
+        /// programs should use etcd's `Auth` service (docs/etcd/migrate.md).
         async fn logins(
             &self,
             request: tonic::Request<super::LoginsRequest>,
@@ -3273,7 +3268,7 @@ pub mod access_server {
             tonic::Status,
         >;
     }
-    /// Manages the access rules: the users, their keys and grants, and the access mode. Changes require cluster level 3.
+    /// Manages the access rules: the users, their keys and grants, and the access mode.
     #[derive(Debug)]
     pub struct AccessServer<T> {
         inner: Arc<T>,
@@ -4576,7 +4571,7 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// Lets a node that was decommissioned or removed return once, as a new node. The node at the address sets its data aside and
-        /// joins. Fails with INVALID_ARGUMENT if no former member had the address. The call is idempotent, and needs cluster level 15.
+        /// joins. Fails with INVALID_ARGUMENT if no former member had the address. The call is idempotent.
         pub async fn readmit(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadmitRequest>,
@@ -4601,7 +4596,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kontiki.v1.Cluster", "Readmit"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the readmitted addresses at which no node has joined yet. Needs cluster level 15.
+        /// Lists the readmitted addresses at which no node has joined yet.
         pub async fn readmissions(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadmissionsRequest>,
@@ -4626,7 +4621,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kontiki.v1.Cluster", "Readmissions"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the replication factors of the cluster and of its namespaces. Needs cluster level 15.
+        /// Returns the replication factors of the cluster and of its namespaces.
         pub async fn replication(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplicationRequest>,
@@ -4652,7 +4647,7 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// Changes the replication factor of the cluster or of one namespace. Returns once the change is committed. The cluster then adds
-        /// or removes replicas, which `Partitions` shows. The call is idempotent, and needs cluster level 15.
+        /// or removes replicas, which `Partitions` shows. The call is idempotent.
         pub async fn set_replicas(
             &mut self,
             request: impl tonic::IntoRequest<super::SetReplicasRequest>,
@@ -4761,12 +4756,12 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// Lets a node that was decommissioned or removed return once, as a new node. The node at the address sets its data aside and
-        /// joins. Fails with INVALID_ARGUMENT if no former member had the address. The call is idempotent, and needs cluster level 15.
+        /// joins. Fails with INVALID_ARGUMENT if no former member had the address. The call is idempotent.
         async fn readmit(
             &self,
             request: tonic::Request<super::ReadmitRequest>,
         ) -> std::result::Result<tonic::Response<super::ReadmitResponse>, tonic::Status>;
-        /// Lists the readmitted addresses at which no node has joined yet. Needs cluster level 15.
+        /// Lists the readmitted addresses at which no node has joined yet.
         async fn readmissions(
             &self,
             request: tonic::Request<super::ReadmissionsRequest>,
@@ -4774,7 +4769,7 @@ pub mod cluster_server {
             tonic::Response<super::ReadmissionsResponse>,
             tonic::Status,
         >;
-        /// Returns the replication factors of the cluster and of its namespaces. Needs cluster level 15.
+        /// Returns the replication factors of the cluster and of its namespaces.
         async fn replication(
             &self,
             request: tonic::Request<super::ReplicationRequest>,
@@ -4783,7 +4778,7 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// Changes the replication factor of the cluster or of one namespace. Returns once the change is committed. The cluster then adds
-        /// or removes replicas, which `Partitions` shows. The call is idempotent, and needs cluster level 15.
+        /// or removes replicas, which `Partitions` shows. The call is idempotent.
         async fn set_replicas(
             &self,
             request: tonic::Request<super::SetReplicasRequest>,
@@ -5511,7 +5506,7 @@ pub struct PingRequest {
     /// The intended receiver.
     #[prost(uint64, tag = "2")]
     pub to_node_id: u64,
-    /// The sender, or 0 from an older release.
+    /// The sender.
     #[prost(uint64, tag = "3")]
     pub from_node_id: u64,
     /// Ignored. It makes the ping fill the largest packets, to test whether the network carries them.
@@ -5545,7 +5540,7 @@ pub struct PingResponse {
     /// Whether one of the node's data files has failed its checksum.
     #[prost(bool, tag = "6")]
     pub is_damaged: bool,
-    /// The members to which the node has no working link. Older releases report none.
+    /// The members to which the node has no working link.
     #[prost(uint64, repeated, tag = "7")]
     pub unreached_node_ids: ::prost::alloc::vec::Vec<u64>,
 }
@@ -5769,7 +5764,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kontiki.v1.Peer", "Converse"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Pipelines the appends of one Raft group. Responses arrive in the order of the appends. From cluster level 4, one stream may
+        /// Pipelines the appends of one Raft group. Responses arrive in the order of the appends. One stream may
         /// carry the appends of many groups, and each response carries the number of its append.
         pub async fn append(
             &mut self,
@@ -5934,7 +5929,7 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Pipelines the appends of one Raft group. Responses arrive in the order of the appends. From cluster level 4, one stream may
+        /// Pipelines the appends of one Raft group. Responses arrive in the order of the appends. One stream may
         /// carry the appends of many groups, and each response carries the number of its append.
         async fn append(
             &self,
@@ -7065,7 +7060,7 @@ pub mod diagnostics_client {
             self.inner.unary(req, path, codec).await
         }
         /// Compares the replicas of a partition in one span of its keys, which takes about half a second. A replica that differs from a
-        /// majority is stopped, and keeps its data. Call the partition's leader. Requires the permission `admin` and cluster level 14.
+        /// majority is stopped, and keeps its data. Call the partition's leader. Requires the permission `admin`.
         pub async fn check_span(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckSpanRequest>,
@@ -7149,7 +7144,7 @@ pub mod diagnostics_server {
             tonic::Status,
         >;
         /// Compares the replicas of a partition in one span of its keys, which takes about half a second. A replica that differs from a
-        /// majority is stopped, and keeps its data. Call the partition's leader. Requires the permission `admin` and cluster level 14.
+        /// majority is stopped, and keeps its data. Call the partition's leader. Requires the permission `admin`.
         async fn check_span(
             &self,
             request: tonic::Request<super::CheckSpanRequest>,
@@ -7521,8 +7516,7 @@ pub struct PartitionSettings {
     /// The load limit. An explicit limit is in ms of CPU time per second, and is at least 1.
     #[prost(message, optional, tag = "2")]
     pub split_load: ::core::option::Option<SplitLimit>,
-    /// Whether neighbours are merged once there is no reason to keep them apart. On by default in a new cluster whose creating
-    /// binary supports cluster level 13.
+    /// Whether neighbours are merged once there is no reason to keep them apart. On by default in a new cluster.
     #[prost(bool, optional, tag = "3")]
     pub merge: ::core::option::Option<bool>,
 }
@@ -7650,7 +7644,7 @@ pub struct Figures {
     /// Whether writes go to the end of the range.
     #[prost(bool, tag = "8")]
     pub writes_at_end: bool,
-    /// The bytes on disk, which include old versions, or `size_bytes` if that is more. Absent from an older node.
+    /// The bytes on disk, which include old versions, or `size_bytes` if that is more.
     #[prost(uint64, optional, tag = "9")]
     pub stored_bytes: ::core::option::Option<u64>,
     /// The time that each replica spends applying writes.
@@ -7728,7 +7722,7 @@ pub mod partitioning_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Manages partition boundaries. Requires cluster level 6.
+    /// Manages partition boundaries.
     #[derive(Debug, Clone)]
     pub struct PartitioningClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7975,7 +7969,7 @@ pub mod partitioning_server {
             tonic::Status,
         >;
     }
-    /// Manages partition boundaries. Requires cluster level 6.
+    /// Manages partition boundaries.
     #[derive(Debug)]
     pub struct PartitioningServer<T> {
         inner: Arc<T>,
@@ -8494,7 +8488,7 @@ pub mod watch_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Streams changes to keys and to the partition map. Requires cluster level 7.
+    /// Streams changes to keys and to the partition map.
     #[derive(Debug, Clone)]
     pub struct WatchClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8653,7 +8647,7 @@ pub mod watch_server {
             request: tonic::Request<super::PartitionsRequest>,
         ) -> std::result::Result<tonic::Response<Self::PartitionsStream>, tonic::Status>;
     }
-    /// Streams changes to keys and to the partition map. Requires cluster level 7.
+    /// Streams changes to keys and to the partition map.
     #[derive(Debug)]
     pub struct WatchServer<T> {
         inner: Arc<T>,
@@ -9051,7 +9045,7 @@ pub mod leases_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Renews and inspects leases. Requires cluster level 7.
+    /// Renews and inspects leases.
     #[derive(Debug, Clone)]
     pub struct LeasesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -9187,8 +9181,7 @@ pub mod leases_client {
                 .insert(GrpcMethod::new("kontiki.v1.Leases", "Lifetimes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads a key's remaining TTL from its partition's leader. Requires `read` on the key, and cluster level 12. An older node
-        /// returns UNIMPLEMENTED.
+        /// Reads a key's remaining TTL from its partition's leader. Requires `read` on the key.
         pub async fn ttl(
             &mut self,
             request: impl tonic::IntoRequest<super::TtlRequest>,
@@ -9243,14 +9236,13 @@ pub mod leases_server {
             tonic::Response<super::LifetimesResponse>,
             tonic::Status,
         >;
-        /// Reads a key's remaining TTL from its partition's leader. Requires `read` on the key, and cluster level 12. An older node
-        /// returns UNIMPLEMENTED.
+        /// Reads a key's remaining TTL from its partition's leader. Requires `read` on the key.
         async fn ttl(
             &self,
             request: tonic::Request<super::TtlRequest>,
         ) -> std::result::Result<tonic::Response<super::TtlResponse>, tonic::Status>;
     }
-    /// Renews and inspects leases. Requires cluster level 7.
+    /// Renews and inspects leases.
     #[derive(Debug)]
     pub struct LeasesServer<T> {
         inner: Arc<T>,
@@ -9556,7 +9548,6 @@ pub struct Quotas {
     #[prost(uint32, optional, tag = "4")]
     pub weight: ::core::option::Option<u32>,
     /// For a pinned (etcd-compatible) namespace, the total size of all keys and values together with their uncompacted history.
-    /// Requires cluster level 16; an older node ignores it.
     #[prost(uint64, optional, tag = "5")]
     pub total_bytes: ::core::option::Option<u64>,
 }
@@ -9699,10 +9690,10 @@ pub mod change_namespace_request {
         #[prost(message, tag = "8")]
         Pin(Empty),
         /// Atomically transfers its names, quotas and grants to the namespace named in this field. The replaced namespace is renamed
-        /// to `replaced-ID` and deleted. Requires cluster level 10.
+        /// to `replaced-ID` and deleted.
         #[prost(string, tag = "9")]
         ReplaceWith(::prost::alloc::string::String),
-        /// Like `pin`, but fails if a pinned namespace had this name before. Requires cluster level 10.
+        /// Like `pin`, but fails if a pinned namespace had this name before.
         #[prost(message, tag = "10")]
         PinOnce(Empty),
     }
@@ -9745,8 +9736,7 @@ pub mod namespaces_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Manages namespaces. Requires cluster level 8. An older node ignores the `namespace` and `namespace_id` fields of requests, so
-    /// call `List` first if you might reach such a node.
+    /// Manages namespaces.
     #[derive(Debug, Clone)]
     pub struct NamespacesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -9925,8 +9915,7 @@ pub mod namespaces_server {
             request: tonic::Request<super::UsageRequest>,
         ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status>;
     }
-    /// Manages namespaces. Requires cluster level 8. An older node ignores the `namespace` and `namespace_id` fields of requests, so
-    /// call `List` first if you might reach such a node.
+    /// Manages namespaces.
     #[derive(Debug)]
     pub struct NamespacesServer<T> {
         inner: Arc<T>,
@@ -10187,7 +10176,7 @@ pub mod pinned_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Serves calls to pinned namespaces. Requires cluster level 9.
+    /// Serves calls to pinned namespaces.
     #[derive(Debug, Clone)]
     pub struct PinnedClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -10299,7 +10288,7 @@ pub mod pinned_server {
             request: tonic::Request<super::PinnedRequest>,
         ) -> std::result::Result<tonic::Response<super::PinnedResponse>, tonic::Status>;
     }
-    /// Serves calls to pinned namespaces. Requires cluster level 9.
+    /// Serves calls to pinned namespaces.
     #[derive(Debug)]
     pub struct PinnedServer<T> {
         inner: Arc<T>,

@@ -40,8 +40,7 @@ pub(super) enum Lane {
     /// The link shared by all groups that have little data in flight.
     Shared,
     /// A link for one group, with one append per message and replies in order. Large values and followers that are catching up
-    /// use it, because the connection interleaves separate streams and so they do not block other groups. Below cluster level
-    /// `Level::BATCHED`, every group uses such a link.
+    /// use it, because the connection interleaves separate streams and so they do not block other groups.
     Single,
 }
 

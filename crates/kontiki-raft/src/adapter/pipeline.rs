@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use futures::stream::Fuse;
 use futures::{FutureExt, Stream, StreamExt};
-use kontiki_types::{Level, limits};
+use kontiki_types::limits;
 use tokio::sync::oneshot;
 use tokio::time::{Duration, Instant, Sleep, sleep};
 
@@ -125,7 +125,7 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
     fn lane_for(&self, bytes: usize) -> Lane {
         let has_left = self.lane == Some(Lane::Single) && !self.unanswered.is_empty();
         let fits = self.unanswered_bytes + bytes <= limits::SHARED_BYTES_MAX / if has_left { 4 } else { 1 };
-        if fits && self.peer.from.identity.level.allows(Level::BATCHED) { Lane::Shared } else { Lane::Single }
+        if fits { Lane::Shared } else { Lane::Single }
     }
 
     /// Returns the link for an append of this size, or `None` while the append must wait for replies or for the connection.

@@ -367,15 +367,9 @@ pub(crate) fn decode_vote_reply(payload: &[u8]) -> Result<VoteReply, TransportEr
     Ok(VoteReply::new(Vote::from(wire.vote), wire.last.map(LogId::from), wire.granted))
 }
 
-/// Encodes a replica's vote as the reply to [`kind::VOTED`].
+/// Encodes a replica's vote as the reply to [`kind::VOTED`], which a node of 0.1.12 sends until it has learned the cluster level.
 pub(crate) fn encode_voted(vote: Option<&Vote>) -> Bytes {
     bytes(&vote.map(WireVote::from))
-}
-
-/// Decodes a replica's vote.
-pub(crate) fn decode_voted(payload: &[u8]) -> Result<Option<Vote>, TransportError> {
-    let wire: Option<WireVote> = encoding::decode(payload).map_err(|error| refused("answer to a leader", error))?;
-    Ok(wire.map(Vote::from))
 }
 
 /// openraft's leadership transfer request.

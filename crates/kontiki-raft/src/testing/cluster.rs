@@ -70,8 +70,6 @@ pub(crate) struct Cluster {
     pub(crate) retention: LogRetention,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) options: RaftOptions,
-    /// Shared by all nodes.
-    pub(crate) level: ClusterLevel,
 }
 
 pub(crate) fn config(node: &TestNode, wires: &Wires) -> GroupsConfig {
@@ -146,15 +144,7 @@ impl Cluster {
     pub(crate) fn empty() -> Self {
         let retention = LogRetention::default();
         let snapshots = SnapshotOptions::default();
-        Self {
-            wires: Wires::default(),
-            nodes: vec![],
-            groups: vec![],
-            retention,
-            snapshots,
-            options: options(),
-            level: ClusterLevel::new(Level::NEWEST, Level::NEWEST),
-        }
+        Self { wires: Wires::default(), nodes: vec![], groups: vec![], retention, snapshots, options: options() }
     }
 
     /// Adds `voters` nodes to an empty cluster and starts them, all as voters.
@@ -183,7 +173,6 @@ impl Cluster {
             retention: self.retention.clone(),
             snapshots: self.snapshots.clone(),
             options: self.options.clone(),
-            level: self.level.clone(),
             ..config(&self.nodes[at], &self.wires)
         };
         let groups = Groups::open(config).await.expect("opens");

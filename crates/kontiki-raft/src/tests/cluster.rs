@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures::StreamExt;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::{
-    CallError, ClusterId, ClusterLevel, Descriptor, KeyRange, Level, NodeId, PartitionId, Read, ReadLevel, Reject, ReplicaId,
-    RequestId, Retry, StoreId, Token, Version,
+    CallError, ClusterId, Descriptor, KeyRange, Level, NodeId, PartitionId, Read, ReadLevel, Reject, ReplicaId, RequestId, Retry,
+    StoreId, Token, Version,
 };
 use tokio::time::Instant;
 
@@ -51,25 +51,6 @@ async fn writes_are_read_everywhere_at_their_level() {
     for group in cluster.running() {
         assert_eq!(get(&group, &ReadLevel::Snapshot(ahead), "k").await.expect("reads"), Some("later".into()));
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_follows_its_cause_at_the_first_level_too() {
-    let mut cluster = Cluster::empty();
-    cluster.level = ClusterLevel::new(Level::FIRST, Level::NEWEST);
-    let cluster = cluster.filled(1).await;
-    let leader = cluster.leader().await;
-    let first_cause = Version::from_ms(cluster.write("k", "v").await.version.ms() + 2000);
-
-    let since = Instant::now();
-    let mut cause = first_cause;
-    for _ in 0..100 {
-        let effect = leader.write_after(put("k", "v", None), cause, WAIT).await.expect("writes").version;
-        assert!(effect > cause, "{effect} does not follow {cause}");
-        cause = Version(effect.0 + 1);
-    }
-    let advanced = Duration::from_millis(cause.ms() - first_cause.ms());
-    assert!(advanced <= since.elapsed(), "the clock has advanced by {advanced:?} in {:?}", since.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,7 +8,7 @@ use futures::future::{join, join_all};
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::Split;
 use kontiki_types::txn::{self, Branch, Decision, StepReply, TxnId, TxnStep};
-use kontiki_types::{CallError, ClusterLevel, Level, NodeId, PartitionId, Read, Reject, Retry, SessionId, Version};
+use kontiki_types::{CallError, NodeId, PartitionId, Read, Reject, Retry, SessionId, Version};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftLogStorage;
 use tokio::sync::watch;
@@ -296,20 +296,4 @@ async fn reads_on_followers_wake_no_quiescent_replica() {
     })
     .await;
     assert!(followers.iter().all(Group::is_following));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_read_index_is_requested_below_its_cluster_level() {
-    let mut cluster = Cluster { level: ClusterLevel::new(Level::COUNTERS, Level::NEWEST), ..Cluster::empty() }.filled(3).await;
-    cluster.write("k", "old").await;
-    let leader = cluster.leader().await;
-    let follower = cluster.running().find(|group| group.replica() != leader.replica()).expect("two of them");
-    eventually("it follows", async || follower.is_following()).await;
-    cluster.wires.keep();
-    redirects(&follower).await;
-    assert!(sent(&cluster, kind::READ_INDEXES).is_empty());
-    cluster.level.raise(Level::FEW_PARTITIONS);
-    serves(&follower, "old").await;
-    cluster.stop(cluster.place_of(&leader)).await;
-    assert!(read(&follower, "k").await.is_err(), "the leader has stopped");
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use kontiki_types::{ClusterLevel, Descriptor, KeyRange, Level, NodeId, PartitionId, ReadLevel, limits};
+use kontiki_types::{Descriptor, KeyRange, NodeId, PartitionId, ReadLevel, limits};
 
 use crate::base::codec::{batched, kind};
 use crate::testing::Part;
@@ -14,14 +14,14 @@ use crate::{Envelope, Group, RaftOptions};
 const GROUPS: usize = 16;
 
 /// Starts three nodes and one group for each set of voters. The first node leads all groups permanently.
-async fn start(level: Level, voters: &[&[u64]]) -> (Cluster, Vec<Group>) {
+async fn start(voters: &[&[u64]]) -> (Cluster, Vec<Group>) {
     let options = RaftOptions {
         election_min_ms: 3_600_000,
         election_max_ms: 3_600_001,
         rest_after_ms: 3_600_000,
         ..RaftOptions::default()
     };
-    let mut cluster = Cluster { options, level: ClusterLevel::new(level, Level::NEWEST), ..Cluster::empty() };
+    let mut cluster = Cluster { options, ..Cluster::empty() };
     for id in 1..=3 {
         cluster.add_node(id).await;
     }
@@ -64,7 +64,7 @@ fn sent(cluster: &Cluster, kind: u32) -> Vec<Envelope> {
 
 #[tokio::test]
 async fn one_message_carries_the_entries_of_all_groups_and_one_their_reads() {
-    let (cluster, leaders) = start(Level::NEWEST, &[&[1, 2, 3][..]; GROUPS]).await;
+    let (cluster, leaders) = start(&[&[1, 2, 3][..]; GROUPS]).await;
     write_and_read(&leaders, "second").await;
     let entries = sent(&cluster, kind::APPENDS).iter().map(|message| message.attachments.len()).max();
     assert_eq!(entries, Some(GROUPS));
@@ -74,19 +74,8 @@ async fn one_message_carries_the_entries_of_all_groups_and_one_their_reads() {
 }
 
 #[tokio::test]
-async fn messages_are_batched_only_once_the_level_allows_it() {
-    let (cluster, leaders) = start(Level::ACCESS, &[&[1, 2, 3][..]; 2]).await;
-    let are_sent = || [kind::APPENDS, kind::VOTES].map(|kind| !sent(&cluster, kind).is_empty());
-    write_and_read(&leaders, "second").await;
-    assert_eq!(are_sent(), [false; 2]);
-    cluster.level.raise(Level::BATCHED);
-    write_and_read(&leaders, "third").await;
-    assert_eq!(are_sent(), [true; 2]);
-}
-
-#[tokio::test]
 async fn a_large_entry_travels_apart_from_small_ones() {
-    let (cluster, leaders) = start(Level::NEWEST, &[&[1, 2][..]; 2]).await;
+    let (cluster, leaders) = start(&[&[1, 2][..]; 2]).await;
     let large = "x".repeat(limits::SHARED_BYTES_MAX);
     tokio::join!(write_and_read(&leaders[..1], &large), write_and_read(&leaders[1..], "small"));
     assert!(sent(&cluster, kind::APPENDS).iter().all(|message| message.attachments.len() <= 1));
@@ -95,7 +84,7 @@ async fn a_large_entry_travels_apart_from_small_ones() {
 
 #[tokio::test]
 async fn a_replica_that_has_stopped_does_not_end_the_link() {
-    let (cluster, leaders) = start(Level::NEWEST, &[&[1, 2, 3], &[1, 2]]).await;
+    let (cluster, leaders) = start(&[&[1, 2, 3], &[1, 2]]).await;
     cluster.groups(1).all()[0].shutdown().await;
     write_and_read(&leaders, "second").await;
     write_and_read(&leaders, "third").await;
@@ -104,7 +93,7 @@ async fn a_replica_that_has_stopped_does_not_end_the_link() {
 
 #[tokio::test]
 async fn a_group_without_a_majority_holds_up_no_read_of_another() {
-    let (cluster, leaders) = start(Level::NEWEST, &[&[1, 2], &[1, 2, 3]]).await;
+    let (cluster, leaders) = start(&[&[1, 2], &[1, 2, 3]]).await;
     // Makes the second node the quickest peer.
     assert!(read(&leaders[0]).await.is_some());
     cluster.wires.hold((NodeId(1), NodeId(2), Part::Calls), true);
@@ -120,7 +109,7 @@ async fn a_group_without_a_majority_holds_up_no_read_of_another() {
 
 #[tokio::test]
 async fn a_damaged_message_is_refused_or_read_and_never_panics() {
-    let (cluster, leaders) = start(Level::NEWEST, &[&[1, 2][..]; 3]).await;
+    let (cluster, leaders) = start(&[&[1, 2][..]; 3]).await;
     write_and_read(&leaders, "second").await;
     let whole = sent(&cluster, kind::APPENDS).into_iter().find(|message| !message.attachments.is_empty()).expect("entries");
     assert!(batched::decode_appends(&Envelope { attachments: Vec::new(), ..whole.clone() }).is_err(), "bodies are missing");

@@ -193,10 +193,13 @@ impl NodeOptions {
         self.check_place()?;
         self.check_partitions()?;
         self.check_admission()?;
-        if !(Level::FIRST..=Level::NEWEST).contains(&self.level_max) {
-            let first = Level::FIRST;
+        if !(Level::OLDEST..=Level::NEWEST).contains(&self.level_max) {
+            let oldest = Level::OLDEST;
             let newest = Level::NEWEST;
-            return Err(config(format!("level_max is {}; this program knows the levels {first} to {newest}", self.level_max)));
+            return Err(config(format!(
+                "level_max is {}; this program serves at the levels {oldest} to {newest}",
+                self.level_max
+            )));
         }
 
         self.security.check()?;

@@ -29,8 +29,8 @@ use kontiki_placement::load::Periods;
 use crate::cluster::access::succession;
 use crate::state::this_node::ThisNode;
 
-/// Runs until the node stops. `may_split` says whether this node may split partitions automatically.
-pub(crate) async fn run(this: ThisNode, periods: Periods, may_split: bool) {
+/// Runs until the node stops.
+pub(crate) async fn run(this: ThisNode, periods: Periods) {
     // The sender lives as long as the node.
     let _ = this.access.adopted.subscribe().wait_for(|_| this.access.tenants.is_used()).await.map(drop);
     tokio::join!(
@@ -42,7 +42,7 @@ pub(crate) async fn run(this: ThisNode, periods: Periods, may_split: bool) {
         reached::run(&this, periods.tick),
         purge::run(&this, periods.tick),
         succession::run(&this, periods.tick),
-        upkeep::run(&this, periods, may_split)
+        upkeep::run(&this, periods.tick)
     );
 }
 

@@ -23,7 +23,7 @@ use kontiki_storage::system::partitioning::set_reason;
 use kontiki_types::limits::PARTITIONS_MAX;
 use kontiki_types::partitioning::BoundaryReason;
 use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape, merged};
-use kontiki_types::{Bytes, CallError, Descriptor, Fault, Level, NodeId, Op, PartitionId, PartitionMap, Reject, Reply};
+use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, Op, PartitionId, PartitionMap, Reject, Reply};
 use tokio::sync::MutexGuard;
 use tokio::time::sleep;
 
@@ -90,8 +90,7 @@ impl<'a> Repartitioner<'a> {
         let child = held.partitioning.next.max(above_all).unwrap_or_default();
         let split = Split { epoch: parent.epoch, at, child_is_left, child, first };
         split.halves(parent)?;
-        let records_reasons = self.this.level.allows(Level::FEW_PARTITIONS);
-        self.take_id(child, if records_reasons { reason_records(&held, &split.at, reason) } else { Vec::new() }).await?;
+        self.take_id(child, reason_records(&held, &split.at, reason)).await?;
 
         let reason = reason.name();
         let Reply::Split(halves) = self.step(parent, step(split)).await? else { return Err(mixed_up()) };

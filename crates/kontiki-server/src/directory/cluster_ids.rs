@@ -6,8 +6,8 @@
 //! ```
 //!
 //! A cluster that is wiped and recreated with the same options thus gets a different id, and a member can still tell from an id
-//! alone whether that cluster was created with the same member list as its own. The derived id is kept if some member supports
-//! only cluster levels below `Level::HARDENING`, because such a program version accepts no other id.
+//! alone whether that cluster was created with the same member list as its own. A cluster that was created by version 0.1.0 may
+//! have kept its derived id.
 
 use kontiki_types::{ClusterId, NodeId, StoreId};
 use uuid::Uuid;
@@ -19,8 +19,8 @@ const SHARED_BYTES: usize = 6;
 const DERIVED_VERSION: usize = 5;
 
 /// Derives an id from a cluster's name and founding members, so all nodes with the same options compute the same id. A new
-/// cluster replaces it with a unique id, unless one of its members runs an older program version that accepts only derived ids.
-pub fn cluster_id(name: &str, members: &[(NodeId, String)]) -> ClusterId {
+/// cluster replaces it with a unique id.
+pub(crate) fn cluster_id(name: &str, members: &[(NodeId, String)]) -> ClusterId {
     let mut text = format!("{}:{name}", name.len());
     let mut members = members.to_vec();
     members.sort();

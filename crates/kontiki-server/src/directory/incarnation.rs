@@ -25,7 +25,7 @@ use crate::base::small_file;
 /// The advice in the error for a start counter that cannot be read.
 const REPLACE: &str = "replace this node by a new one: empty the directory and start it again (the other nodes have the data)";
 
-/// Creates the incarnation for this start and stores it durably, together with its ancestors if the cluster `level` allows.
+/// Creates the incarnation for this start and stores it durably, together with its ancestors if `level` is the floor or above.
 /// Blocking.
 ///
 /// A directory without STARTS was never started, or lost the file. Its counter then starts over, and the cluster refuses
@@ -33,7 +33,7 @@ const REPLACE: &str = "replace this node by a new one: empty the directory and s
 pub(crate) fn next(dir: &dyn DataDir, level: Level, seed: u64) -> Result<Lineage, Error> {
     let fail = |error| small_file::io_error(dir.path(), "cannot record its start count", error);
     let lineage = last(dir)?.next(SmallRng::seed_from_u64(seed ^ STARTS_SEED).random());
-    if level >= Level::STATED {
+    if level >= Level::OLDEST {
         // Write the lineage first, so that the counter is never ahead of it.
         let written = dir.root().and_then(|root| small_file::write(root.as_ref(), LINEAGE_FILE, &lineage));
         written.map_err(fail)?;

@@ -2,7 +2,7 @@
 //! the file, the node is open (unauthenticated).
 
 use kontiki_types::access::{Mode, Policy, Rules};
-use kontiki_types::{Error, ErrorKind, Level};
+use kontiki_types::{Error, ErrorKind};
 
 use crate::base::env::DataDir;
 use crate::base::layout::ACCESS_FILE;
@@ -15,13 +15,6 @@ pub(crate) fn open(dir: &dyn DataDir, is_new: bool, options: &NodeOptions) -> Re
     let has_credentials = options.security.has_credentials();
     let refused = |message: String| Err(Error::new(ErrorKind::Config, message));
     if is_new {
-        if has_credentials && options.join.is_empty() && options.level_max < Level::ACCESS {
-            let given = options.level_max;
-            let needed = Level::ACCESS;
-            return refused(format!(
-                "level_max is {given}, and a new cluster with a secret or certificates needs {needed}; raise it"
-            ));
-        }
         let policy = Policy::new(Rules::empty(Rules::ASSUMED, if has_credentials { Mode::Closed } else { Mode::Open }));
         return keep(dir, &policy).map(|()| policy);
     }

@@ -8,8 +8,8 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use kontiki_raft::Group;
+use kontiki_types::PartitionId;
 use kontiki_types::lease::LeaseRef;
-use kontiki_types::{ClusterLevel, Level, PartitionId};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
@@ -47,7 +47,6 @@ pub(crate) struct Expiry {
     pub map: Arc<MapCopy>,
     pub network: Arc<Network>,
     pub disk: Disk,
-    pub level: ClusterLevel,
     pub metrics: Arc<Metrics>,
 }
 
@@ -113,7 +112,7 @@ fn due_jobs(
         let has_deadlines = table.has_deadlines();
         // Release the lease table first, because the lease clock takes its own lock and then the table's.
         drop(table);
-        if has_deadlines && owners.level.allows(Level::HARDENING) && group.doubts_led_time() {
+        if has_deadlines && group.doubts_led_time() {
             due.insert(Job::Compare, Vec::new());
         }
         return due;
@@ -150,7 +149,7 @@ async fn run_job(owners: &Expiry, group: Group, job: Job, remotes: Vec<LeaseRef>
         Job::Expire => jobs::expire(&owners.metrics, &group).await,
         Job::Walk => jobs::preload(&owners.disk, &group).await,
         Job::Compare => jobs::compare(&owners.network, &group).await,
-        Job::RemoteLeases(_) => jobs::check_remote(&owners.network, &owners.level, &owners.metrics, &group, &remotes).await,
+        Job::RemoteLeases(_) => jobs::check_remote(&owners.network, &owners.metrics, &group, &remotes).await,
     };
     if let Err(error) = result {
         tracing::debug!(partition = %group.partition(), ?job, %error, "an expiry job has failed; it will be retried");

@@ -9,7 +9,7 @@ use kontiki_types::lease::{EndStep, LeaseId, LeaseRef};
 use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_CALL_MAX, LEASE_KEYS_MAX, LOCK_PATIENCE_MS};
 use kontiki_types::reshape::ReshapeStep;
 use kontiki_types::txn::{Spans, StepReply};
-use kontiki_types::{Bytes, CallError, ClusterLevel, KeyRange, Level, Reply, Version};
+use kontiki_types::{Bytes, CallError, KeyRange, Reply, Version};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::state::metrics::Metrics;
@@ -208,7 +208,6 @@ async fn walk(disk: &Disk, group: &Group) -> Result<(), CallError> {
 /// revoked. The keys stay as long as that partition does not respond.
 pub(super) async fn check_remote(
     network: &Network,
-    level: &ClusterLevel,
     metrics: &Metrics,
     group: &Group,
     remotes: &[LeaseRef],
@@ -223,11 +222,9 @@ pub(super) async fn check_remote(
         let deleted = delete_remote(group, EndStep::Gone { leases, asked_at }).await?;
         metrics.leases.followed(deleted);
     }
-    if level.allows(Level::CATCH_UP) {
-        let longest = remotes.iter().map(|remote| remote.at.len()).max().unwrap_or(0);
-        for some in remotes.chunks((ENTRY_BYTES_MAX / longest.max(1)).clamp(1, LEASE_CALL_MAX)) {
-            delete_superseded(network, metrics, group, some, asked_at).await?;
-        }
+    let longest = remotes.iter().map(|remote| remote.at.len()).max().unwrap_or(0);
+    for some in remotes.chunks((ENTRY_BYTES_MAX / longest.max(1)).clamp(1, LEASE_CALL_MAX)) {
+        delete_superseded(network, metrics, group, some, asked_at).await?;
     }
     Ok(())
 }

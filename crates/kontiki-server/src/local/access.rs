@@ -11,7 +11,7 @@ use kontiki_raft::Group;
 use kontiki_storage::system::access::read_audit;
 use kontiki_types::access::{AuditRow, Fingerprint, Need, Users};
 use kontiki_types::limits::USER_CLOCK_AHEAD_MS_MAX;
-use kontiki_types::{CallError, Level, NodeId, PartitionId, Reject, Retry, Version};
+use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry, Version};
 use tokio::time::timeout;
 
 use super::Local;
@@ -27,8 +27,7 @@ impl Local {
     /// audited.
     pub(super) fn audit_later(&self, change: String) {
         let Self { this, origin, .. } = self;
-        if this.level.allows(Level::ACCESS)
-            && this.authorizer.as_if_closed(origin, Need::Node).is_err()
+        if this.authorizer.as_if_closed(origin, Need::Node).is_err()
             && let Ok(user) = this.authorizer.as_if_closed(origin, Need::Known)
             && let Err(full) = this.audit.try_send((user, change))
         {

@@ -7,7 +7,7 @@
 
 use kontiki_raft::Group;
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Level, PartitionId, Retry};
+use kontiki_types::{CallError, PartitionId, Retry};
 
 use super::Local;
 use super::route::serves;
@@ -26,12 +26,8 @@ impl Local {
         if !(self.on_follower && is_linearizable_read) {
             return Ok(None);
         }
-        let is_fit = |group: &Group| {
-            self.this.level.allows(Level::FEW_PARTITIONS)
-                && serves(group, route)
-                && group.is_following()
-                && succession::lacking(&self.this, group).is_none()
-        };
+        let is_fit =
+            |group: &Group| serves(group, route) && group.is_following() && succession::lacking(&self.this, group).is_none();
         // Read the version of the access rules first, so that the checks use rules at least as new as that version.
         let version = self.this.access.version();
         match self.this.replicas.get(route.partition) {

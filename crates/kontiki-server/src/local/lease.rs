@@ -8,7 +8,7 @@ use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl, page_of};
 use kontiki_types::txn::ReadRange;
-use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, ReadLevel, Version, key, limits};
+use kontiki_types::{Bytes, CallError, KeyRange, NamespaceId, Read, ReadLevel, Version, key, limits};
 
 use super::Local;
 
@@ -31,8 +31,6 @@ impl Local {
             }
             self.authorize("renew", Need::WriteRange(&KeyRange::of_key(&lease.at)))?;
         }
-
-        self.this.level.check(Level::LEASES)?;
 
         // Renewals bypass admission control, so that leases do not expire because writes have used up its capacity.
         let group = if only_look { self.newest(route, wait).await? } else { self.group(route).await? };

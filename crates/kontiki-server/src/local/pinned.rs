@@ -11,7 +11,7 @@ use kontiki_types::pinned::{
 };
 use kontiki_types::read::Changes;
 use kontiki_types::txn::ReadRange;
-use kontiki_types::{Bytes, CallError, KeyRange, Level, NamespaceId, Read, Reject, Version, key};
+use kontiki_types::{Bytes, CallError, KeyRange, NamespaceId, Read, Reject, Version, key};
 
 use super::Local;
 use crate::cluster::namespaces::{full, pinning, total, usage};
@@ -53,7 +53,6 @@ impl Local {
     }
 
     pub(super) async fn pinned_now(&self, route: Route, call: Call, wait: Duration) -> Result<Answer, CallError> {
-        self.this.level.check(Level::PINNED)?;
         let follower_rules = self.follower_rules(route, matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)))?;
         let (group, namespace) = self.pinned_group(route).await?;
         let is_small = call.is_small();

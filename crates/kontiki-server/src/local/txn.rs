@@ -8,7 +8,7 @@ use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
 use kontiki_types::{
-    Bytes, CallError, Level, Op, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits,
+    Bytes, CallError, Op, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits,
 };
 
 use super::Local;
@@ -41,7 +41,6 @@ impl Local {
     ) -> Result<(Branch, WriteReply), CallError> {
         // Authorize both branches, because the branch is chosen only when the write is applied.
         limits::check_txn(txn)?;
-        self.check_limits_of_level(txn)?;
         self.this.authorizer.check_namespace(txn.namespace())?;
         self.authorize("write", Need::Write(&txn.write))?;
         if let Some(ops) = &txn.otherwise {
@@ -67,8 +66,7 @@ impl Local {
         };
         // If the write uses a lease that is stored in another partition, that partition has to take part, which makes the write a
         // transaction. So does a range delete, because only a transaction's steps refuse to delete part of a range.
-        let needs_steps = (has_remote_lease && self.this.level.allows(Level::HARDENING))
-            || (txn.needs_whole_ranges() && !group.descriptor().is_pinned());
+        let needs_steps = has_remote_lease || (txn.needs_whole_ranges() && !group.descriptor().is_pinned());
         let is_plain = is_local && !needs_steps;
         if is_local && !is_plain && txn.write.request.is_none() {
             return Box::pin(self.commit_in_own_session(&group, taken(txn), within)).await;
@@ -107,19 +105,6 @@ impl Local {
             self.this.metrics.txn.conflicts.inc();
         }
         committed
-    }
-
-    /// Applies the lower limits of a cluster that has not reached the raised ones.
-    fn check_limits_of_level(&self, txn: &Txn) -> Result<(), CallError> {
-        let level = &self.this.level;
-        if level.allows(Level::WRITE_LIMITS) {
-            return Ok(());
-        }
-
-        let Err(reject) = limits::check_unraised(txn) else { return Ok(()) };
-        // A new cluster is about to leave the first level, so its callers retry.
-        let is_new = level.now() == Level::FIRST && level.known() >= Level::WRITE_LIMITS;
-        if is_new { level.check(Level::WRITE_LIMITS) } else { Err(reject.into()) }
     }
 
     /// Checks that each partition to which the write may add data has room for it.
@@ -181,9 +166,8 @@ impl Local {
             return Err(self.stale(group, route));
         }
 
-        self.this.level.check(Level::TRANSACTIONS)?;
         // Refuse before any participant takes locks, or is sent an operation that it cannot decode.
-        if let Some(level) = txn.ops().map(|op| op.level()).max().filter(|level| *level >= Level::COUNTERS) {
+        if let Some(level) = txn.ops().map(|op| op.level()).max() {
             self.this.level.check(level)?;
         }
 

@@ -8,7 +8,7 @@ use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::ReadRange;
 use kontiki_types::watch::Subscription;
-use kontiki_types::{CallError, Level, PartitionMap, Version, limits};
+use kontiki_types::{CallError, PartitionMap, Version, limits};
 
 use super::Local;
 use crate::state::origin::Origin;
@@ -35,7 +35,6 @@ impl Local {
         limits::check_watched(&asked.range)?;
         let read = ReadRange { range: asked.range.clone(), since: Version::ZERO }.first_change();
         self.authorize_read("watch", route, &read)?;
-        self.this.level.check(Level::LEASES)?;
 
         let group = self.group(route).await?;
         if !group.descriptor().range.contains_range(&asked.range) {

@@ -29,7 +29,7 @@ use kontiki_proto::convert::Space;
 use kontiki_proto::convert::namespace::Namespaced;
 use kontiki_proto::{ATTEMPT_METADATA, CLUSTER_METADATA, error};
 use kontiki_types::access::Proof;
-use kontiki_types::{CallError, ClusterId, Error, Level, Reject, Version};
+use kontiki_types::{CallError, ClusterId, Error, Reject, Version};
 use tonic::{Request, Response, Status};
 
 pub(crate) use gate::Gate;
@@ -122,10 +122,7 @@ fn forwarding(client: &Client, local: &Local) -> Client {
 
 /// Returns the node's client for an administrative call on behalf of `local`'s caller, who appears in the audit row.
 fn administering(client: &Client, local: &Local, time: Duration) -> Client {
-    let this = local.this();
-    let client = client.with_timeout(time);
-    let is_named = names_caller(this, local.origin()) || this.level.allows(Level::ACCESS);
-    if is_named { client.on_behalf(this.authorizer.forwarded(local.origin())) } else { client }
+    forwarding(&client.with_timeout(time), local)
 }
 
 /// Rejects calls addressed to another cluster, before anything else is checked.

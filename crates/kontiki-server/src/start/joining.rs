@@ -22,11 +22,11 @@ use kontiki_types::{CallError, ClusterId, Denial, Error, ErrorKind, Level, NodeI
 use tokio::time::{Instant, sleep};
 
 use crate::base::env::{DataDir, Env};
-use crate::base::options::{DEFAULT_CLUSTER_NAME, NodeOptions};
+use crate::base::options::NodeOptions;
 use crate::base::remote::remote;
 use crate::cluster::identity::belonging::{self, Answer, Applicant, Decision, Holding, Unopened, ask_all, decide};
 use crate::cluster::identity::restored;
-use crate::cluster::members::readmission;
+use crate::cluster::members::{floor, readmission};
 use crate::directory::cluster_ids::{began_alone, cluster_id, is_derived};
 use crate::directory::identity::Identity;
 use crate::directory::readmitted::Readmitted;
@@ -451,17 +451,20 @@ impl<'a> Requests<'a> {
                 return Err(CallError::unavailable("the cluster has not been created yet"));
             }
             let is_retired = map.node_at(&self.join.addr).is_some_and(|there| there.state != NodeState::Active);
-            if is_retired && map.level >= Level::MEMBERSHIP {
+            if is_retired {
                 self.is_held_back = !readmission::is_readmitted(&self.env.dial, None, &map, &self.join.addr).await?;
                 if self.is_held_back {
                     return Ok(None);
                 }
             }
         }
+        // An older cluster would take this node in, and then have a member that cannot run.
+        let status = node.status(ATTEMPT_TIMEOUT).await?;
+        if status.known_level < Level::OLDEST {
+            return Err(Reject::invalid(floor::too_old(&status)).into());
+        }
         if self.join.cluster_name.is_empty() {
-            let told = node.status(ATTEMPT_TIMEOUT).await?.cluster_name;
-            // A node that runs the first version of Kontiki does not report the cluster's name.
-            self.join.cluster_name = if told.is_empty() { DEFAULT_CLUSTER_NAME.to_owned() } else { told };
+            self.join.cluster_name = status.cluster_name;
         }
         node.change_cluster_anywhere(ClusterChange::Join(self.join.clone()), ATTEMPT_TIMEOUT).await
     }

@@ -5,6 +5,7 @@
 //!
 //! - Placement, reconciling, namespaces, replica checks, unfit replicas, founding, and second clusters use most of the node.
 //! - The audit log and the invitations after a restore write audit rows, with the code that serves administrative calls.
+//! - The search for members that are too old asks for statuses, with the code that changes the members.
 //! - Access rules, pings, and the measurements of partitions and disk space use six owners or more. The last three also use
 //!   `fitness` or `meters`, which the bundle holds inline for the sake of gets and puts.
 
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use kontiki_client::{Client, Endpoint};
 use kontiki_placement::LeaderPolicy;
 use kontiki_types::NodeId;
@@ -22,8 +24,8 @@ use crate::base::options::NodeOptions;
 use crate::cluster::access::exposure::Exposure;
 use crate::cluster::access::rules;
 use crate::cluster::identity::{bootstrap, founding, own_address, restored, rivals};
-use crate::cluster::members::level;
 use crate::cluster::members::readmission::Readmission;
+use crate::cluster::members::{floor, level};
 use crate::cluster::namespaces;
 use crate::cluster::peers::map_sync::Fetcher;
 use crate::cluster::peers::{address_discovery, announce, failure_detector, link_probe, map_sync, ping};
@@ -77,6 +79,16 @@ impl Loops<'_> {
         self.this.loops.spawn(name, self.this.stopping.clone().run_until_cancelled_owned(work.boxed()).map(drop))
     }
 
+    /// Holds a loop back until the cluster has reached the floor.
+    fn after_floor(&self, work: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+        let (own, stopping, work) = (self.this.own.clone(), self.this.stopping.clone(), work.boxed());
+        Box::pin(async move {
+            if stopping.run_until_cancelled(own.floor_reached()).await.is_some() {
+                work.await;
+            }
+        })
+    }
+
     /// Starts the loops that look after this node and follow its peers.
     pub(super) fn of_the_node(
         &self,
@@ -108,16 +120,23 @@ impl Loops<'_> {
                 "following the cluster level",
                 level::follow(own.clone(), standing.clone(), map.clone(), env.clone(), dir.clone()),
             ),
+            self.spawn("looking for members that are too old", floor::stop_beside_old_members(this.clone())),
             loops.spawn(
                 "storing the members' addresses",
-                map_sync::keep_members(own.clone(), standing.clone(), map.clone(), disk.clone(), member.last_members.clone()),
+                self.after_floor(map_sync::keep_members(
+                    own.clone(),
+                    standing.clone(),
+                    map.clone(),
+                    disk.clone(),
+                    member.last_members.clone(),
+                )),
             ),
             loops.spawn("measuring partitions", measure::run(this.clone(), env.data_dirs.clone())),
             self.spawn(
                 "measuring disk space",
                 disk_space::run(this.clone(), dir.clone(), settings.more.explicit.disk_reserve_bytes(options)),
             ),
-            self.spawn("maintaining namespaces", namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
+            self.spawn("maintaining namespaces", self.after_floor(namespaces::run(this.clone(), env.data_dirs.measuring()))),
             loops.spawn(
                 "watching the data directory",
                 watchdog::run(own.clone(), standing.clone(), map.clone(), disk.clone(), dir.clone(), settings.finds_itself),
@@ -171,7 +190,7 @@ impl Loops<'_> {
         let fetcher = owners!(this, Fetcher { own, map, network, peers, problems });
         let readiness = owners!(this, Readiness { own, map, network, replicas, system });
         let resolver = owners!(this, Resolver { replicas, network, transactions, metrics });
-        let expiry = owners!(this, Expiry { map, network, disk, level, metrics });
+        let expiry = owners!(this, Expiry { map, network, disk, metrics });
 
         vec![
             loops.spawn("creating the cluster", bootstrap::run(this.clone(), member.dir.clone(), plan, opens_system)),
@@ -191,10 +210,13 @@ impl Loops<'_> {
             ),
             self.spawn("detecting second clusters", rivals::watch(this.clone(), configured())),
             self.spawn("listing problems for the metrics", problems.clone().survey_for_scrapes(network.clone())),
-            self.spawn("replacing unfit replicas", unfit::run(this.clone())),
+            self.spawn("replacing unfit replicas", self.after_floor(unfit::run(this.clone()))),
             self.spawn("detecting stalled writes", progress::run(replicas.clone(), problems.clone())),
-            loops.spawn("resolving abandoned transactions", resolver::run(resolver, stopping.clone())),
-            loops.spawn("expiring leases and keys", expiry_loop::run(expiry, replicas.clone(), stopping.clone())),
+            loops.spawn("resolving abandoned transactions", self.after_floor(resolver::run(resolver, stopping.clone()))),
+            loops.spawn(
+                "expiring leases and keys",
+                self.after_floor(expiry_loop::run(expiry, replicas.clone(), stopping.clone())),
+            ),
             self.spawn("finding moved members", address_discovery::run(fetcher, configured())),
             loops.spawn(
                 "placement",

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kontiki_types::Level;
 use tokio::time::timeout;
 
 use crate::cluster::namespaces;
@@ -34,7 +35,8 @@ pub(super) async fn before_stop(this: &ThisNode) {
 async fn in_time(this: &ThisNode, upkeep: impl Future<Output = ()>) {
     let has_sound_disk =
         this.replicas.groups().is_some_and(|groups| !groups.is_disk_stalled(this.node) && groups.damage().is_none());
-    if has_sound_disk && this.standing.fault().is_none() && timeout(UPKEEP_TIMEOUT, upkeep).await.is_err() {
+    let may_write = has_sound_disk && this.standing.fault().is_none() && this.level.allows(Level::OLDEST);
+    if may_write && timeout(UPKEEP_TIMEOUT, upkeep).await.is_err() {
         tracing::debug!(node = %this.node, "some upkeep is left for later");
     }
 }

@@ -11,6 +11,7 @@ use kontiki_types::{
     ClusterId, ClusterLevel, Incarnation, Level, Lineage, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, Reject,
 };
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::directory::cluster_ids::is_derived;
 use crate::directory::identity::Identity;
@@ -37,6 +38,8 @@ pub(crate) struct Start {
 pub(crate) struct OwnIdentity {
     pub start: Start,
     pub level: ClusterLevel,
+    /// Set once `level` has reached the floor.
+    at_floor: CancellationToken,
     identity: Identity,
     /// The node's identity with the cluster's final, unique id, if the node has learned that id since it started.
     founded: OnceLock<Identity>,
@@ -51,7 +54,33 @@ pub(crate) struct OwnIdentity {
 impl OwnIdentity {
     pub(crate) fn new(identity: Identity, start: Start, level: ClusterLevel, map: Arc<MapCopy>, replicas: Arc<Replicas>) -> Self {
         let counted = AtomicU64::new(start.lineage.newest().starts);
-        Self { start, identity, founded: OnceLock::new(), counted, adopted_start: OnceLock::new(), level, map, replicas }
+        let at_floor = CancellationToken::new();
+        let own = Self {
+            start,
+            identity,
+            founded: OnceLock::new(),
+            counted,
+            adopted_start: OnceLock::new(),
+            level,
+            at_floor,
+            map,
+            replicas,
+        };
+        own.raise_level(own.level.now());
+        own
+    }
+
+    /// Starts using a level that the cluster has reached, and that the data directory records.
+    pub(crate) fn raise_level(&self, to: Level) {
+        self.level.raise(to);
+        if to >= Level::OLDEST {
+            self.at_floor.cancel();
+        }
+    }
+
+    /// Waits until this node uses the floor, or a higher level.
+    pub(crate) async fn floor_reached(&self) {
+        self.at_floor.cancelled().await;
     }
 
     /// This node's id.
@@ -139,10 +168,10 @@ impl OwnIdentity {
         }
     }
 
-    /// Returns the earlier starts that led to this incarnation, if the cluster level allows reporting them. A node that has adopted
+    /// Returns the earlier starts that led to this incarnation, which are complete only from the floor on. A node that has adopted
     /// a start reports none, so this incarnation is registered once the watchdog has raised its count above that start's.
     pub(super) fn earlier_starts(&self) -> Vec<Incarnation> {
-        if !self.level.allows(Level::STATED) || self.adopted_start.get().is_some() {
+        if !self.level.allows(Level::OLDEST) || self.adopted_start.get().is_some() {
             return Vec::new();
         }
         let newest = self.incarnation().nonce;

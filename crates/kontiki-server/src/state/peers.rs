@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use kontiki_raft::TransportError;
@@ -31,8 +30,6 @@ const LATE_MIN: u32 = 5;
 /// A peer answers promptly if this many pings in a row were in time. Only such a peer's failures are blamed on the network's
 /// configuration, because overload and congestion would delay the pings too.
 const TIMELY_MIN: u32 = 6;
-/// No peer reaches this node if no ping has arrived during this many rounds of its own.
-const UNPINGED_ROUNDS_MIN: u32 = 8;
 /// A peer that runs pings more often than this.
 const HEARD_WITHIN: Duration = Duration::from_secs(3);
 
@@ -76,8 +73,6 @@ impl Default for Pings {
 #[derive(Default)]
 pub(crate) struct KnownPeers {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
-    /// The number of this node's rounds of pings since it was last pinged.
-    unpinged_rounds: AtomicU32,
     pub(super) traffic: Arc<Traffic>,
     pub(crate) foreign: ForeignPings,
 }
@@ -193,9 +188,8 @@ impl KnownPeers {
         }
     }
 
-    /// Records a ping from a peer. Older releases do not say who they are.
+    /// Records a ping from a peer.
     pub(crate) fn note_pinged(&self, peer: NodeId) {
-        self.unpinged_rounds.store(0, Relaxed);
         if let Some(record) = self.peers.lock().get_mut(&peer).filter(|record| record.is_broken()) {
             record.heard = Some(Instant::now());
         }
@@ -269,16 +263,12 @@ impl KnownPeers {
         self.peers_that(|record| record.is_broken() || record.defect().is_some())
     }
 
-    /// Ends a round of pings, and returns what is known of the links between all nodes. `own` is this node.
-    pub(crate) fn end_round(&self, own: NodeId) -> Connectivity {
-        let unpinged_rounds = self.unpinged_rounds.fetch_add(1, Relaxed) + 1;
-        // Older releases do not report that they fail to reach this node, but their pings are missing.
-        let missed = (unpinged_rounds >= UNPINGED_ROUNDS_MIN).then_some(own);
-
+    /// Returns what is known of the links between all nodes. `own` is this node.
+    pub(crate) fn connectivity(&self, own: NodeId) -> Connectivity {
         let unreached = BTreeSet::from_iter(self.unreached());
         let peers = self.peers.lock();
         let prompt = peers.iter().filter(|(_, record)| record.is_prompt());
-        let reports = prompt.map(|(peer, record)| (*peer, record.unreached.iter().copied().chain(missed).collect()));
+        let reports = prompt.map(|(peer, record)| (*peer, record.unreached.clone()));
         Connectivity(reports.chain([(own, unreached)]).collect())
     }
 

@@ -2,7 +2,6 @@
 //! of leader. Every step is idempotent, and the first decision of the anchor (the partition of the smallest written key, which
 //! decides the outcome) is final.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +13,7 @@ use kontiki_types::report::Stage;
 use kontiki_types::txn::{
     Branch, BranchRefusals, Commit, Decision, LeaseUses, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote,
 };
-use kontiki_types::{
-    Bytes, CallError, Condition, Descriptor, KeyRange, Level, Op, PartitionId, Reject, RequestId, Version, limits,
-};
+use kontiki_types::{Bytes, CallError, Condition, Descriptor, KeyRange, Op, PartitionId, Reject, RequestId, Version, limits};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -331,13 +328,12 @@ impl Coordinator {
     /// Runs one attempt. After an error, the attempt's outcome is unknown, and any locks are left to the transaction resolvers.
     async fn attempt(&mut self) -> Result<Ended, CallError> {
         let steps = Steps::of(&self.this.replicas, &self.this.network, self.within + LOCK_TIMEOUT)?;
-        let checks_leases = self.this.level.allows(Level::HARDENING);
-        let is_page = self.txn.is_page() && self.this.level.allows(Level::CATCH_UP);
+        let is_page = self.txn.is_page();
 
         // Divide the transaction among the partitions. The anchor's part is not prepared: it travels with the commit.
         let (map, (home, mut parts, mut leases)) = steps
             .locate(|map| {
-                let leases = if checks_leases { self.txn.cut_leases(map)? } else { BTreeMap::new() };
+                let leases = self.txn.cut_leases(map)?;
                 Some((map.index_of(&self.anchor)?, self.txn.cut(map)?, leases))
             })
             .await?;

@@ -11,7 +11,7 @@ use kontiki_types::pinned::{
     Compare, Delete, Event, Field, NO_LEASE, Op, OpReply, Order, Page, Pair, Put, Range, Refusal, Relation, Revision, Target,
     Txn, TxnReply,
 };
-use kontiki_types::{Fault, KeyRange, Level};
+use kontiki_types::{Fault, KeyRange};
 
 use super::history::RECENT_BYTES_MAX;
 use super::pairs::{Pairs, within};
@@ -65,7 +65,7 @@ pub(crate) fn run(stage: &Stage<'_>, txn: &Txn) -> Result<TxnOutcome, Fault> {
     if let Err(refusal) = txn.check_raised() {
         return Ok(Err(refusal));
     }
-    let is_raised = txn.level() >= Level::ETCD_LIMITS;
+    let is_raised = txn.is_raised();
     let mut run = Run { stage, txn, events: Vec::new(), places: BTreeMap::new(), bytes: 0, deleted_bytes: 0, is_raised };
     match run.block(0) {
         Ok(reply) => Ok(Ok((reply, run.events))),

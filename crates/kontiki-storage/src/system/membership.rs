@@ -1,5 +1,4 @@
 //! The system keys that store the namespaces' replication factors, and the former members at whose addresses a node may rejoin.
-//! These keys need cluster level 15.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -73,7 +73,7 @@ pub fn read_reasons(reader: &MachineReader) -> Result<BTreeMap<Bytes, BoundaryRe
     Ok(reasons)
 }
 
-/// Records why the cluster splits at a key, or removes the record. Needs cluster level 13.
+/// Records why the cluster splits at a key, or removes the record.
 pub fn set_reason(at: &[u8], reason: Option<BoundaryReason>) -> Op<Bytes> {
     let key = named(&[REASON, at].concat());
     match reason {
@@ -88,7 +88,7 @@ pub fn read_merges_unknown(reader: &MachineReader) -> Result<bool, Fault> {
     Ok(value(reader, named(MERGE_UNKNOWN), reader.clock())?.unwrap_or(false))
 }
 
-/// Records that merges may cross partition boundaries of unknown origin. Needs cluster level 13.
+/// Records that merges may cross partition boundaries of unknown origin.
 pub fn put_merges_unknown() -> Op<Bytes> {
     Op::Put { key: named(MERGE_UNKNOWN), value: encoding::encode(&true).into() }
 }

@@ -159,7 +159,7 @@ fn the_formats_of_level_12_keep_their_bytes() {
     }
     let epoch = Epoch::default();
     for op in &ops {
-        assert_eq!([write(vec![op.clone()])(epoch).level(), prepare(op.clone())(epoch).level()], [Level::COUNTERS; 2]);
+        assert_eq!([write(vec![op.clone()])(epoch).level(), prepare(op.clone())(epoch).level()], [Level::OLDEST; 2]);
     }
     assert_eq!(fingerprint_txn(&Write { epoch, request: None, conditions: vec![], ops }.into()), 0xa888f06f);
 }

@@ -115,7 +115,7 @@ fn the_steps_of_level_10_keep_their_bytes() {
     }
     let in_txn = |step| Step::<Bytes>::Txn(Epoch::default(), Box::new(step));
     let steps = [in_txn(prepare), in_txn(commit), ends(purge)(Epoch::default())];
-    assert_eq!(steps.map(|step| step.level()), [Level::HARDENING; 3]);
+    assert_eq!(steps.map(|step| step.level()), [Level::OLDEST; 3]);
 }
 
 fn written_at(reply: StepReply) -> Version {
@@ -194,5 +194,5 @@ fn the_steps_and_records_of_level_11_keep_their_bytes() {
     let in_txn = |step| Step::<Bytes>::Txn(Epoch::default(), Box::new(step));
     let steps =
         [in_txn(prepare), in_txn(commit), ends(EndStep::TrackGrants)(Epoch::default()), ends(superseded)(Epoch::default())];
-    assert_eq!(steps.map(|step| step.level()), [Level::CATCH_UP; 4]);
+    assert_eq!(steps.map(|step| step.level()), [Level::OLDEST; 4]);
 }

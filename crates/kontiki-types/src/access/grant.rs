@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::GRANT_PREFIX_BYTES_MAX;
 use crate::namespace::Namespaces;
-use crate::{KeyRange, Level, NamespaceId, Reject, key};
+use crate::{KeyRange, NamespaceId, Reject, key};
 
 /// What a grant allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -90,12 +90,9 @@ impl Grant {
         self.scope.as_ref().map(|(_, prefix)| prefix)
     }
 
-    /// Returns the cluster level that the grant requires.
-    pub fn level(&self) -> Level {
-        match &self.scope {
-            Some((namespace, prefix)) if *namespace != NamespaceId::DEFAULT || prefix.is_empty() => Level::NAMESPACES,
-            _ => Level::ACCESS,
-        }
+    /// Returns the grant's namespace, unless the grant is on the whole store, or on a prefix in `default`, which is implied.
+    pub fn named_namespace(&self) -> Option<NamespaceId> {
+        self.scope.as_ref().filter(|(id, prefix)| *id != NamespaceId::DEFAULT || prefix.is_empty()).map(|(id, _)| *id)
     }
 
     /// Describes the grant in words. The namespace appears by its name in `table`, or by id if it is not there.
@@ -108,7 +105,7 @@ impl Grant {
             Err(_) => format!(" on `{}`", prefix.escape_ascii()),
         };
         match table.get(*id) {
-            _ if self.level() == Level::ACCESS => format!("{}{keys}", self.right),
+            _ if self.named_namespace().is_none() => format!("{}{keys}", self.right),
             Some(namespace) => format!("{}{keys} in {}", self.right, namespace.name),
             None => format!("{}{keys} in {id}", self.right),
         }

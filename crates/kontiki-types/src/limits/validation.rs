@@ -5,8 +5,8 @@ use bytes::Bytes;
 
 use super::{
     BATCH_GET_BYTES_MAX, BATCH_GET_KEYS_MAX, DELETE_RANGES_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX,
-    SCAN_ROWS_MAX, SPLIT_KEY_BYTES_MAX, VALUE_BYTES_MAX, WRITE_CONDITIONS_MAX, WRITE_OPS_MAX, WRITE_RAISED_CONDITIONS_MAX,
-    WRITE_RAISED_OPS_MAX, at_most, at_most_under, check_ttl,
+    SCAN_ROWS_MAX, SPLIT_KEY_BYTES_MAX, VALUE_BYTES_MAX, WRITE_RAISED_CONDITIONS_MAX, WRITE_RAISED_OPS_MAX, at_most,
+    at_most_under, check_ttl,
 };
 use crate::error::Reject;
 use crate::key::{self, KeyRange};
@@ -107,15 +107,6 @@ pub fn check_write(write: &Write<Bytes>) -> Result<(), Reject> {
 /// Like [`check_write`], for a transaction. The limits apply to the sum of its then and else branches.
 pub fn check_txn(txn: &Txn) -> Result<(), Reject> {
     check_branches(&txn.write, txn.otherwise.as_deref().unwrap_or_default())
-}
-
-/// Checks the lower limits on operations and conditions that hold below cluster level 17.
-pub fn check_unraised(txn: &Txn) -> Result<(), Reject> {
-    let conditions = &txn.write.conditions;
-    at_most_under("operations of one write below cluster level 17", txn.ops().count(), WRITE_OPS_MAX, txn.ops().map(Op::key))?;
-
-    let keys = conditions.iter().map(Condition::key);
-    at_most_under("conditions of one write below cluster level 17", conditions.len(), WRITE_CONDITIONS_MAX, keys)
 }
 
 /// Checks the key ranges in a request to validate a transaction's reads.

@@ -65,7 +65,7 @@ pub enum NamespaceChange {
         name: String,
     },
     /// Atomically replaces a namespace with another, which takes over its names, quotas and grants. The replaced namespace
-    /// is deleted under the name `replaced-ID`, and its keys are removed after a day. Needs cluster level 10.
+    /// is deleted under the name `replaced-ID`, and its keys are removed after a day.
     Replace {
         /// The namespace that is replaced.
         name: String,
@@ -73,7 +73,7 @@ pub enum NamespaceChange {
         with: String,
     },
     /// Like [`NamespaceChange::Pin`], but rejected if a pinned namespace had the name before. The etcd front end makes this
-    /// change, so that it never serves an empty store in place of a store that was renamed or deleted. Needs cluster level 10.
+    /// change, so that it never serves an empty store in place of a store that was renamed or deleted.
     PinOnce {
         /// Its name.
         name: String,
@@ -97,7 +97,7 @@ impl NamespaceChange {
         }
     }
 
-    /// Returns whether the change sets a limit in [`Quotas::total_bytes`], which needs cluster level 16 and a pinned namespace.
+    /// Returns whether the change sets a limit in [`Quotas::total_bytes`], which needs a pinned namespace.
     #[doc(hidden)]
     pub fn limits_total_bytes(&self) -> bool {
         let (Self::Create { quotas, .. } | Self::SetQuotas { quotas, .. }) = self else { return false };

@@ -11,7 +11,7 @@ use crate::limits::{
     PINNED_CHANGE_BYTES_MAX, PINNED_OPS_MAX, PINNED_RAISED_BYTES_MAX, PINNED_RAISED_OPS_MAX, PINNED_REQUEST_BYTES_MAX,
     SCAN_PAGE_BYTES_MAX,
 };
-use crate::{KeyRange, Level, key};
+use crate::{KeyRange, key};
 
 /// The maximum framing overhead of a comparison, operation or block in the log. It exceeds the overhead in etcd's protocol.
 const ITEM_BYTES: usize = 96;
@@ -384,14 +384,13 @@ impl Txn {
         self.check_within(PINNED_RAISED_OPS_MAX, PINNED_CHANGE_BYTES_MAX)
     }
 
-    /// Returns the cluster level that the transaction requires. A transaction beyond the default limits needs a higher level,
-    /// because a replica that runs an older Kontiki version would refuse it while a newer replica applies it.
+    /// Returns whether the transaction is beyond the default limits.
     #[doc(hidden)]
-    pub fn level(&self) -> Level {
+    pub fn is_raised(&self) -> bool {
         // The sum over all blocks is an upper bound on the number of operations that count, and computing it needs no allocation.
         let has_few =
             self.blocks.iter().map(Block::longest).sum::<usize>() <= PINNED_OPS_MAX || self.check_blocks(PINNED_OPS_MAX).is_ok();
-        if has_few && self.size_bytes() <= PINNED_REQUEST_BYTES_MAX { Level::PINNED } else { Level::ETCD_LIMITS }
+        !has_few || self.size_bytes() > PINNED_REQUEST_BYTES_MAX
     }
 
     fn check_within(&self, ops_max: usize, bytes_max: usize) -> Result<(), Refusal> {
@@ -513,11 +512,11 @@ mod tests {
         };
         let large = |bytes: usize| Txn::from(put_of(vec![1], bytes - 1));
         for usual in [flat(PINNED_OPS_MAX), nested(PINNED_OPS_MAX - 1), large(PINNED_REQUEST_BYTES_MAX - ITEM_BYTES)] {
-            assert_eq!((usual.check(), usual.level()), (Ok(()), Level::PINNED));
+            assert_eq!((usual.check(), usual.is_raised()), (Ok(()), false));
         }
         let just_above = [flat(PINNED_OPS_MAX + 1), nested(PINNED_OPS_MAX), large(PINNED_REQUEST_BYTES_MAX - ITEM_BYTES + 1)];
         for raised in just_above.into_iter().chain([flat(PINNED_RAISED_OPS_MAX), large(PINNED_RAISED_BYTES_MAX)]) {
-            assert_eq!((raised.check().is_ok(), raised.check_raised(), raised.level()), (false, Ok(()), Level::ETCD_LIMITS));
+            assert_eq!((raised.check().is_ok(), raised.check_raised(), raised.is_raised()), (false, Ok(()), true));
         }
         assert_eq!(flat(PINNED_RAISED_OPS_MAX + 1).check_raised(), Err(Refusal::TooManyOps));
         for huge in [large(PINNED_RAISED_BYTES_MAX + 1), put_of(vec![1; PINNED_REQUEST_BYTES_MAX + 1], 0).into()] {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{LeaseUses, Part, Txn};
 use crate::lease::{LeaseId, Life};
-use crate::{Condition, KeyRange, Level, NamespaceId, Op, PartitionMap};
+use crate::{Condition, KeyRange, NamespaceId, Op, PartitionMap};
 
 impl Txn {
     /// The operations of both branches.
@@ -77,9 +77,7 @@ impl Txn {
 
     /// Returns whether the write has a range delete that must be whole, but could stop early in a `Step::Write`.
     pub fn needs_whole_ranges(&self) -> bool {
-        self.ops().any(|op| matches!(op, Op::DeleteRange { .. }))
-            && self.ops().all(|op| op.level() == Level::FIRST)
-            && !self.is_page()
+        self.ops().any(|op| matches!(op, Op::DeleteRange { .. })) && self.ops().all(Op::is_plain) && !self.is_page()
     }
 
     /// Returns whether the transaction attaches a key to a lease whose home key is outside `range`.

@@ -12,7 +12,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_checker::history::{Call, Operation, Outcome, Reply};
 use kontiki_tests::{processes, progress};
-use kontiki_types::Level;
 use kontiki_workload::Caller as _;
 use prost::Message;
 use tokio::time::{sleep, timeout};
@@ -86,10 +85,10 @@ impl Tally {
     }
 }
 
-/// Returns whether the cluster has followers, and whether its cluster level (feature version) lets them serve linearizable reads.
+/// Returns whether the cluster has followers.
 async fn followers_may_serve(operator: &Operator) -> bool {
     let statuses = progress::statuses(&operator.client().with_timeout(PATIENCE)).await.unwrap_or_default();
-    statuses.len() > 1 && statuses.values().any(|status| status.cluster_level >= Level::FEW_PARTITIONS)
+    statuses.len() > 1
 }
 
 /// Reads registers from the client machine `machine` until the workload ends.

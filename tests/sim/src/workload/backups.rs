@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{ChangesOptions, ScanOptions};
-use kontiki_types::{Bytes, Error, ErrorKind, Level, ReadLevel, Row, Version};
+use kontiki_types::{Bytes, Error, ErrorKind, ReadLevel, Row, Version};
 use kontiki_workload::Caller as _;
 
 use super::Caller;
@@ -57,12 +57,9 @@ pub(super) async fn run(mut caller: Caller) {
 
 async fn choose_version(caller: &Caller) -> Result<Point, Error> {
     let client = &caller.client;
-    let mut asked_us = None;
-    if client.map().level >= Level::ACCESS {
-        let before_us = clock::now_us();
-        let now = Version::from_ms(client.users().await?.now_ms);
-        asked_us = client.advance_clock("", now).await.is_ok().then_some(before_us);
-    }
+    let before_us = clock::now_us();
+    let now = Version::from_ms(client.users().await?.now_ms);
+    let asked_us = client.advance_clock("", now).await.is_ok().then_some(before_us);
     Ok(Point { version: client.snapshot_version().await?, asked_us })
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::future::try_join;
 use kontiki_client::ErrorKind;
 use kontiki_testing::{Builder, Cluster, Hang, Outcome};
-use kontiki_types::check::{CheckCall, CheckState, Finding};
-use kontiki_types::{Bytes, Level, NodeId};
+use kontiki_types::check::Finding;
+use kontiki_types::{Level, NodeId};
 use tokio::time::sleep;
 
 use self::scene::{KEY, PARTITION, RIGHT, Scene, WRONG, internal, run};
@@ -160,7 +160,7 @@ fn a_restart_of_all_nodes_compares_the_replicas_and_a_rolling_one_does_not() {
 #[test]
 fn a_requested_check_keeps_a_replica_that_differs_until_it_is_told_to_discard_it() {
     // The first node leads. At the lower level, the client finds a diverged replica without the leader.
-    for (node, level) in [(N3, Level::NEWEST), (N1, Level::NEWEST), (N3, Level::WRITE_LIMITS)] {
+    for (node, level) in [(N3, Level::NEWEST), (N1, Level::NEWEST), (N3, Level::OLDEST)] {
         let builder = Cluster::builder().options(move |options| {
             options.balance = false;
             options.level_max = level;
@@ -325,25 +325,6 @@ fn a_view_is_released_when_its_check_ends_or_is_abandoned() {
             assert!(is_abandoned || scene.cluster.now() - since < Duration::from_secs(1));
         }
 
-        Ok(())
-    });
-}
-
-#[test]
-fn nothing_is_proposed_below_the_level_of_replica_checks() {
-    let builder = steady().options(|options| options.level_max = Level::FEW_PARTITIONS);
-    run(builder.machines(|host| host.set_check_period(Duration::from_secs(1))), |scene| async move {
-        let error = scene.client.with_timeout(Duration::from_secs(3)).check_replicas().next().await.expect_err("too early");
-        assert!(error.to_string().contains("replica checks need cluster level 14"), "{error}");
-        // A plain gRPC caller does not check the cluster level first, so the node itself must refuse the call.
-        let call = CheckCall::Span { route: scene.descriptor().await?.route(), from: Bytes::new(), discard_diverged: false };
-        let checked =
-            scene.cluster.on(N1, |node| async move { node.endpoint().check(call, Duration::from_secs(1)).await }).await?;
-        assert!(checked.as_ref().is_err_and(|error| error.to_string().contains("level")), "{checked:?}");
-        sleep(Duration::from_secs(2)).await;
-        for node in [N1, N2, N3] {
-            assert_eq!(*scene.replica(node).ok_or("no replica")?.reader().check_state(), CheckState::default());
-        }
         Ok(())
     });
 }

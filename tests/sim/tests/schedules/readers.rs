@@ -9,11 +9,11 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
 use kontiki_testing::clock;
-use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId, PartitionId, Reject, Version, limits};
+use kontiki_types::{Bytes, Error, ErrorKind, NodeId, PartitionId, Reject, Version, limits};
 use tokio::sync::Barrier;
 use tokio::time::sleep;
 
-use super::scene::{SECOND, play, play_at};
+use super::scene::{SECOND, play};
 
 async fn read(tx: &mut Transaction, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
     Ok(tx.get(key).await?.map(|row| row.value))
@@ -126,22 +126,19 @@ fn a_reader_ends_although_every_run_is_overtaken_and_reads_other_keys() {
 }
 
 #[test]
-fn a_reader_ends_with_more_rows_and_ranges_than_a_commit_may_have() {
-    // The lower limits are quicker to exceed.
-    play_at(Level(Level::WRITE_LIMITS.0 - 1), async |cluster, client| {
+fn a_reader_ends_with_more_ranges_than_a_commit_may_have() {
+    play(async |cluster, client| {
         let rival = cluster.client().await?;
-        let rows = limits::CONDITION_RANGE_KEYS_MAX;
-        rival.write((0..rows).fold(WriteBatch::new(), |batch, number| batch.put(format!("a{number}"), ""))).await?;
         rival.add("a", 1).await?;
 
         let reads = async |tx: &mut Transaction| {
             let count = tx.scan(ScanOptions::range("", "b")).await?.len();
-            for number in 0..=limits::CONDITION_RANGES_MAX {
+            for number in 0..=limits::CONDITION_RAISED_RANGES_MAX {
                 tx.scan(ScanOptions::prefix(format!("z{number}/"))).await?;
             }
             rival.add("a", 1).await.map(|_| count)
         };
-        assert_eq!(client.transact(reads).await?, rows + 1);
+        assert_eq!(client.transact(reads).await?, 1);
         Ok(())
     });
 }

@@ -6,19 +6,13 @@ use kontiki_client::Client;
 use kontiki_raft::Group;
 use kontiki_sim::situations;
 use kontiki_testing::{Cluster, Outcome};
-use kontiki_types::{Bytes, Level, NamespaceId, NodeId, key};
+use kontiki_types::{Bytes, NamespaceId, NodeId, key};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs a schedule on three nodes with short logs. The partitions meet at `m`, and their leaders stay where they are.
 pub(super) fn play(schedule: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
-    play_at(Level::NEWEST, schedule);
-}
-
-/// Like [`play`], on a cluster that stays at a level.
-pub(super) fn play_at(level: Level, schedule: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
-    let builder = Cluster::builder().boundaries(["m"]).options(move |options| {
-        options.level_max = level;
+    let builder = Cluster::builder().boundaries(["m"]).options(|options| {
         options.balance = false;
         options.log_retention.entries_per_group = 16;
         options.log_retention.every_ms = 100;

@@ -4,7 +4,7 @@
 
 use kontiki_checker::history::{Call, Outcome, Reply};
 use kontiki_client::WriteBatch;
-use kontiki_types::{Error, ErrorKind, Level, OpResult, Version};
+use kontiki_types::{Error, ErrorKind, OpResult, Version};
 
 use crate::{Caller, failed_read, failed_write};
 
@@ -19,9 +19,7 @@ pub async fn run(mut caller: impl Caller) {
         let fine = if caller.chance(1, 4) {
             count(&caller, &key).await
         } else {
-            // If the cluster level (feature version) is too low for atomic adds, an add waits and then fails without effect. The
-            // first increment is an add regardless, because that refreshes the client's cached level.
-            let adds = increments == 0 || (increments.is_multiple_of(2) && caller.client().map().level >= Level::COUNTERS);
+            let adds = increments.is_multiple_of(2);
             increments += 1;
             increment(&caller, &key, adds).await
         };

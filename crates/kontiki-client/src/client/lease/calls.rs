@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_types::lease::{Expiring, LeaseId, LeaseRef, LeaseStatus, Listing, Ttl};
-use kontiki_types::{Error, KeyRange, Level, OpResult, Version, key, limits};
+use kontiki_types::{Error, KeyRange, OpResult, Version, key, limits};
 use tokio::sync::watch;
 
 use super::{Lease, LeaseInner, LeaseState};
@@ -85,7 +85,7 @@ impl Client {
     }
 
     /// Returns when a key expires, or `None` if it does not exist. The result reflects every write acknowledged before the call.
-    /// For a leased key, [`Client::lease_status`] returns the time that the lease has left. Needs cluster level 12.
+    /// For a leased key, [`Client::lease_status`] returns the time that the lease has left.
     ///
     /// ```
     /// # use kontiki_client::*;
@@ -147,10 +147,7 @@ impl Client {
         let router = self.router();
         let range = KeyRange::in_namespace(self.namespace, start, end);
         limits::check_range(&range)?;
-        if router.map.view().map.level < Level::LEASES {
-            self.refresh_map().await?;
-        }
-        if range.is_empty() || router.map.view().map.level < Level::LEASES {
+        if range.is_empty() {
             return Ok((Vec::new(), None));
         }
         let ((page, resume), subrange) =

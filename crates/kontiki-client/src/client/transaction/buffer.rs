@@ -150,8 +150,7 @@ impl Buffer {
         // write. To get a rejection, add a range condition that always holds: the cluster rejects a condition whose range exceeds
         // the same size limit. That condition counts only stored keys, so also drop the transaction's own puts that a range
         // delete would remove.
-        if level < Level::WHOLE_BATCHES && !cleared.is_empty() && ops.iter().chain(&appends).all(|op| op.level() == Level::FIRST)
-        {
+        if level < Level::WHOLE_BATCHES && !cleared.is_empty() && ops.iter().chain(&appends).all(Op::is_plain) {
             let last: Vec<_> = positions.values().flatten().map(|position| ops[*position].clone()).collect();
             ops.retain(|op| matches!(op, Op::DeleteRange { .. }));
             ops.extend(last);

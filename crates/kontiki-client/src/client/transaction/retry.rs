@@ -31,7 +31,7 @@ pub(super) struct Retries {
 impl Transaction {
     pub(super) async fn begin(client: &Client) -> Result<Self, Error> {
         let mut call = client.call();
-        client.router().await_transactions(&mut call, None).await.map_err(|error| client.failed(error))?;
+        client.router().await_floor(&mut call).await.map_err(|error| client.failed(error))?;
         Ok(Self::new(client.clone(), call.part(), Outside::new(client), Retries::default()))
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use kontiki_types::{CallError, KeyRange, Level, ReadLevel, Version, limits};
+use kontiki_types::{CallError, KeyRange, ReadLevel, Version, limits};
 use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 use tokio::time::timeout;
@@ -29,7 +29,7 @@ impl Starting {
         let (client, range, start, followed) = (client.clone(), range.clone(), start.clone(), Arc::clone(&early_writes));
         let search = async move {
             limits::check_watched(&range)?;
-            client.router().await_level(Level::LEASES, "watches", &mut client.call()).await?;
+            client.router().await_floor(&mut client.call()).await?;
             let found = now(&client, &range, &start).await;
             followed.close();
             found

@@ -14,7 +14,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use kontiki_types::namespace::Held;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::watch::{Event, Filters, Frontier, Mark, Subscription};
-use kontiki_types::{CallError, ClusterId, Error, ErrorKind, KeyRange, Level, PartitionId, ReadLevel, Reject, Version, limits};
+use kontiki_types::{CallError, ClusterId, Error, ErrorKind, KeyRange, PartitionId, ReadLevel, Reject, Version, limits};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::demand::{Demand, REPEAT_AFTER};
@@ -169,7 +169,7 @@ impl Watcher {
     async fn begin(&mut self) -> Result<RawUpdate, CallError> {
         self.options.check()?;
         limits::check_watched(&self.range)?;
-        self.client.router().await_level(Level::LEASES, "watches", &mut self.client.call()).await?;
+        self.client.router().await_floor(&mut self.client.call()).await?;
         self.cluster = self.client.cluster().ok_or_else(|| CallError::unavailable("no node has reported its cluster id yet"))?;
         match self.options.from.clone() {
             Start::Now => {

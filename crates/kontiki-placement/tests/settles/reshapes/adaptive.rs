@@ -3,7 +3,7 @@
 
 use kontiki_placement::{Step, plan};
 use kontiki_types::partitioning::{BoundaryReason, Capacity, SplitLimit};
-use kontiki_types::{Bytes, KeyRange, Level, NodeId, PartitionId};
+use kontiki_types::{Bytes, KeyRange, NodeId, PartitionId};
 use proptest::prelude::*;
 use proptest::sample::subsequence;
 
@@ -28,7 +28,7 @@ impl World {
     /// Returns an empty, idle cluster whose nodes have four cores and a large disk.
     fn adaptive(nodes: u64, cuts: &[u8]) -> Self {
         let mut world = Self::new(nodes, cuts, even(0), even(0));
-        world.view.map.level = Level::FEW_PARTITIONS;
+        world.view.settings.split_load = SplitLimit::Auto;
         world.view.settings.split_size = SplitLimit::Auto;
         world.view.settings.merge = true;
         (1..=nodes).for_each(|node| world.equip(node, 4, (1000, 900)));
@@ -134,7 +134,6 @@ fn explicit_limits_and_lower_levels_keep_their_meaning() {
     };
     assert_eq!(partitions(|_| {}), 1);
     assert_eq!(partitions(|world| world.view.settings.split_size = SplitLimit::At(GIB)), 4);
-    assert_eq!(partitions(|world| world.view.map.level = Level::COUNTERS), 8);
     assert_eq!(partitions(|world| world.loads = even(CORE_US / 2)), 1);
     assert!(partitions(|world| (world.loads, world.view.settings.split_load) = (even(CORE_US / 2), SplitLimit::At(400))) > 1);
     assert_eq!(partitions(|world| (world.leases, world.view.settings.split_size) = (even(800), SplitLimit::Off)), 1);

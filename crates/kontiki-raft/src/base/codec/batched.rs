@@ -1,5 +1,5 @@
-//! Messages that batch requests or replies of many groups, used from cluster level `Level::BATCHED` on. The envelope identifies
-//! the two nodes, and each item in the batch identifies its two replicas.
+//! Messages that batch requests or replies of many groups. The envelope identifies the two nodes, and each item in
+//! the batch identifies its two replicas.
 //!
 //! | kind | payload | attachments |
 //! |---|---|---|
@@ -7,7 +7,7 @@
 //! | `APPENDS_REPLY` | sequence numbers with their replies or errors, in any order | |
 //! | `VOTES` | addresses | |
 //! | `VOTES_REPLY` | for each address, in order: the replica's vote, if the node has the replica | |
-//! | `READ_INDEXES`, from `Level::FEW_PARTITIONS` on | addresses | |
+//! | `READ_INDEXES` | addresses | |
 //! | `READ_INDEXES_REPLY` | for each address, in order: the read index, if the replica leads; the version of the access rules | |
 
 use bytes::Bytes;

@@ -15,7 +15,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use kontiki_types::{Fault, Level, PartitionId, ReplicaId, limits};
+use kontiki_types::{Fault, PartitionId, ReplicaId, limits};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -109,7 +109,7 @@ impl Groups {
             }
         };
         drop((waiting, unopened));
-        let campaigning = timeout(CAMPAIGN_FOR, campaign_until_leader_known(&group, self.has_quick_elections()));
+        let campaigning = timeout(CAMPAIGN_FOR, campaign_until_leader_known(&group));
         if let Some(Ok(())) = self.stopping.run_until_cancelled(campaigning).await {
             let mut times = self.children.times.lock();
             if times.len() < limits::PARTITIONS_MAX as usize {
@@ -118,18 +118,11 @@ impl Groups {
         }
     }
 
-    /// Returns whether the first election after a split takes the shortcuts described in the module documentation. If the first
-    /// replica starts late, its campaign could disrupt an elected leader. That is prevented only if the other replicas vote in
-    /// the term of that campaign before they campaign themselves, which older releases do not do.
-    fn has_quick_elections(&self) -> bool {
-        self.config.level.allows(Level::FEW_PARTITIONS)
-    }
-
     /// Starts an election if a split has just created this replica and it is the first in its descriptor. Must be called before
     /// the replica receives messages. Otherwise it could learn of a leader first, and would then campaign against it.
     pub(super) async fn campaign_after_split(&self, group: &Group) {
         let is_first = group.descriptor().replicas.first().is_some_and(|first| first.id == group.replica());
-        if self.has_quick_elections() && is_first && is_new_child(group) {
+        if is_first && is_new_child(group) {
             // An error means that the replica has stopped.
             let _ = group.raft().trigger().elect(false).await;
         }
@@ -233,14 +226,14 @@ async fn vote_after_split(group: &Group, first: ReplicaId) -> bool {
 
 /// Campaigns until a leader is known, after a delay that depends on the replica's position in the descriptor.
 /// Pre-votes keep these campaigns from disrupting an elected leader.
-async fn campaign_until_leader_known(group: &Group, has_quick_election: bool) {
+async fn campaign_until_leader_known(group: &Group) {
     let replicas = &group.descriptor().replicas;
     let turn = replicas.iter().take_while(|replica| replica.id != group.replica()).count();
     let interval = group.shared().latency.allow(CAMPAIGN_INTERVAL, 2);
     let campaigning = async {
         let has_voted = match replicas.first() {
-            Some(first) if has_quick_election => first.id == group.replica() || vote_after_split(group, first.id).await,
-            _ => false,
+            Some(first) => first.id == group.replica() || vote_after_split(group, first.id).await,
+            None => false,
         };
         for _ in 0..turn.max(has_voted.into()) {
             sleep(interval).await;

@@ -34,7 +34,7 @@ impl Groups {
         let mut damage = self.damage.lock();
         if self.engine().is_damage(fault)
             && (self.engine().damage().is_some() || !self.engine_tracks_damage.load(Relaxed))
-            && self.level().allows(Level::REPLICA_CHECKS)
+            && self.level().allows(Level::OLDEST)
             && self.broken.lock().is_empty()
             && self.all().iter().all(is_replaceable)
         {

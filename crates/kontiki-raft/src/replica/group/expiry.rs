@@ -4,7 +4,7 @@
 use kontiki_storage::locks::Locks;
 use kontiki_types::lease::{EndStep, LeaseId};
 use kontiki_types::txn::{Spans, Step, StepReply};
-use kontiki_types::{CallError, Epoch, Level, Reply, Version};
+use kontiki_types::{CallError, Epoch, Reply, Version};
 use tokio::time::{Duration, Instant, timeout};
 
 use super::{Group, unexpected};
@@ -74,7 +74,7 @@ impl Group {
     /// because the grant that follows either fails in the same way or creates a lease without a version, which is also valid.
     pub(super) async fn track_grants(&self) {
         let own = self.descriptor();
-        if !self.shared().proposer.allows(Level::CATCH_UP) || own.is_pinned() || self.reader().ends().lock().tracks_grants() {
+        if own.is_pinned() || self.reader().ends().lock().tracks_grants() {
             return;
         }
         let Ok(timestamp) = self.inner.lease_time.timestamp().await else { return };

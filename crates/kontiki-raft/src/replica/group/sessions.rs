@@ -1,17 +1,17 @@
 //! Lets a partition adopt client sessions that were opened in other partitions, by adding them to its own session table. The
 //! state machine decides whether that is safe.
 
-use kontiki_types::{CallError, Command, Level, Reject, Reply, SessionId, Version};
+use kontiki_types::{CallError, Command, Reject, Reply, SessionId, Version};
 use tokio::time::Duration;
 
 use super::{Group, unexpected};
 
 impl Group {
-    /// Adopts a session unless the partition already knows it, and returns whether the partition knows it afterwards. Below
-    /// cluster level 10, nothing is adopted. The partition's clock advances to the version at which the session was opened.
+    /// Adopts a session unless the partition already knows it, and returns whether the partition knows it afterwards. The
+    /// partition's clock advances to the version at which the session was opened.
     pub async fn adopt_session(&self, session: SessionId, wait: Duration) -> Result<bool, CallError> {
         self.shared().leads().await?;
-        if !self.shared().proposer.allows(Level::HARDENING) || self.check_not_far_ahead(session.opened).is_err() {
+        if self.check_not_far_ahead(session.opened).is_err() {
             // A new leader may not yet have applied the entry that added the session.
             self.confirm(wait).await?;
             return Ok(self.reader().knows_session(session));
@@ -27,8 +27,7 @@ impl Group {
     }
 
     /// Makes this partition, and those later split or merged from it, refuse unknown sessions that were opened at or below the
-    /// version `floor`. A restore calls this, because the restored data contains writes of sessions that the new cluster does not
-    /// know. Needs cluster level 10.
+    /// version `floor`. A restore calls this, because the restored data contains writes of sessions that the new cluster does not know.
     pub async fn refuse_sessions_up_to(&self, floor: Version) -> Result<(), CallError> {
         self.shared().leads().await?;
         match self.shared().propose(Command::TrackEvictions { floor }).await? {
@@ -40,7 +39,7 @@ impl Group {
     /// Starts recording session evictions before a split or merge. Without that record, the resulting partitions must refuse all
     /// unknown sessions that were opened before the split or merge. That is safe too, so a failure is ignored.
     pub(super) async fn track_evictions(&self) {
-        if self.shared().proposer.allows(Level::HARDENING) && !self.reader().tracks_evictions() {
+        if !self.reader().tracks_evictions() {
             let _ = self.shared().propose(Command::TrackEvictions { floor: Version::ZERO }).await;
         }
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use kontiki_types::{ClusterLevel, Level, NodeId, limits};
+use kontiki_types::{NodeId, limits};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -33,21 +33,17 @@ struct Read {
 #[derive(Clone)]
 pub(super) struct FollowerRounds {
     queue: mpsc::Sender<(NodeId, Read)>,
-    level: ClusterLevel,
 }
 
 impl FollowerRounds {
-    pub(super) fn start(loops: &Loops, peers: Arc<Peers>, level: ClusterLevel) -> Self {
+    pub(super) fn start(loops: &Loops, peers: Arc<Peers>) -> Self {
         let (queue, queued) = mpsc::channel(limits::READS_QUEUED_MAX);
         loops.spawn("reads on followers", run(peers, queued));
-        Self { queue, level }
+        Self { queue }
     }
 
     /// Adds a read to the next round, or returns why that is not possible.
     pub(super) fn join(&self, leader: NodeId, address: Address) -> Result<oneshot::Receiver<Reply>, &'static str> {
-        if !self.level.allows(Level::FEW_PARTITIONS) {
-            return Err("the cluster level does not allow reads on followers");
-        }
         let (reply, replied) = oneshot::channel();
         self.queue.try_send((leader, Read { address, reply })).map_err(|_| "too many reads are waiting")?;
         Ok(replied)

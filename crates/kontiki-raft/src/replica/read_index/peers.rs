@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::join_all;
-use kontiki_types::{Level, NodeId};
+use kontiki_types::NodeId;
 use tokio::time::Duration;
 
 use crate::base::codec::batched::{self, Voted};
-use crate::base::codec::{self, kind};
+use crate::base::codec::kind;
 use crate::base::identity::Identity;
 use crate::base::transport::{Address, Transport, TransportError};
 
@@ -26,14 +25,10 @@ pub(super) struct Peers {
 impl Peers {
     /// Fetches the votes of the given replicas of a node, in order.
     pub(super) async fn votes(&self, node: NodeId, addresses: &[Address]) -> Vec<Voted> {
-        if self.identity.level.allows(Level::BATCHED) {
-            let answer = self.call(node, Address::NODE, kind::VOTES, batched::encode_addresses(addresses)).await;
-            return answer
-                .and_then(|payload| batched::decode_votes(&payload, addresses.len()))
-                .unwrap_or_else(|_| vec![None; addresses.len()]);
-        }
-        let answers = join_all(addresses.iter().map(|address| self.call(node, *address, kind::VOTED, Bytes::new()))).await;
-        answers.into_iter().map(|answer| codec::decode_voted(&answer.ok()?).ok()).collect()
+        let answer = self.call(node, Address::NODE, kind::VOTES, batched::encode_addresses(addresses)).await;
+        answer
+            .and_then(|payload| batched::decode_votes(&payload, addresses.len()))
+            .unwrap_or_else(|_| vec![None; addresses.len()])
     }
 
     pub(super) async fn call(&self, to: NodeId, address: Address, kind: u32, payload: Bytes) -> Result<Bytes, TransportError> {

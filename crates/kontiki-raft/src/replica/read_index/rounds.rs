@@ -40,10 +40,9 @@ pub(crate) struct Rounds {
 impl Rounds {
     pub(crate) fn start(loops: &Loops, identity: Identity, transport: Arc<dyn Transport>) -> Self {
         let (as_leader, queue) = mpsc::channel(limits::READS_QUEUED_MAX);
-        let level = identity.level.clone();
         let peers = Arc::new(Peers { identity, transport });
         loops.spawn_vital("confirming reads", run(peers.clone(), queue));
-        Self { as_leader, as_follower: FollowerRounds::start(loops, peers, level) }
+        Self { as_leader, as_follower: FollowerRounds::start(loops, peers) }
     }
 
     /// Adds a read to the next round.

@@ -60,8 +60,8 @@ fn nonsense_is_named_with_its_value_and_a_way_out() {
         (NodeOptions { admission: admission(0, 1 << 27), ..lone() }, &["admission.scans_max is 0"]),
         (NodeOptions { admission: admission(usize::MAX, 1 << 27), ..lone() }, &["admission.scans_max is 1844", "to 1048576"]),
         (NodeOptions { admission: admission(1, 1), ..lone() }, &["admission.write_bytes_max is 1;"]),
-        (NodeOptions { level_max: Level(0), ..lone() }, &["level_max is 0", "levels 1 to "]),
-        (NodeOptions { level_max: Level(255), ..lone() }, &["level_max is 255", "levels 1 to "]),
+        (NodeOptions { level_max: Level(16), ..lone() }, &["level_max is 16", "levels 17 to "]),
+        (NodeOptions { level_max: Level(255), ..lone() }, &["level_max is 255", "levels 17 to "]),
         (NodeOptions { raft: RaftOptions { heartbeat_ms: 5000, ..RaftOptions::default() }, ..lone() }, &["heartbeat_ms is 5000"]),
     ];
 

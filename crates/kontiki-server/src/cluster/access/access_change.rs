@@ -43,7 +43,6 @@ const BOUND_AT_ONCE: usize = 64;
 /// contains the change.
 pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChange, after: u64) -> Result<u64, CallError> {
     change.check()?;
-    this.level.check(change.grants().iter().map(Grant::level).max().unwrap_or(Level::ACCESS))?;
     let _one_at_a_time = this.access.changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access.policy());
@@ -114,10 +113,6 @@ async fn change_namespace_if(
 ) -> Result<u64, CallError> {
     change.check()?;
     let is_replacement = matches!(change, NamespaceChange::Replace { .. });
-    this.level.check(if is_replacement { Level::HARDENING } else { Level::NAMESPACES })?;
-    if change.limits_total_bytes() {
-        this.level.check(Level::ETCD_LIMITS)?;
-    }
 
     let _one_at_a_time = this.access.changing.lock().await;
     let system = newest(this).await?;
@@ -139,18 +134,16 @@ async fn change_namespace_if(
     let now_ms = if begins_grace_period { clocks::period_start_ms(this).await } else { this.wall_ms() };
     let id = change.apply(&mut table, now_ms)?;
     let mut ops = Vec::new();
-    if this.level.allows(Level::CATCH_UP) {
-        let is_pinned = table.get(id).is_some_and(Namespace::is_reserved)
-            || this.system.read(&system).await?.map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
-        if change.limits_total_bytes() && !is_pinned {
-            let why = "only a pinned (etcd-compatible) namespace has a quota of total bytes; limit this one with --bytes";
-            return Err(Reject::invalid(format!("cannot {change}: {why}")).into());
-        }
-        if is_pinned && let NamespaceChange::Rename { name, to, .. } = change {
-            succession::check_pinned_rename(this, &system, id, (name, to)).await?;
-        }
-        ops.extend(succession::note(this, &system, (policy.namespaces(), &mut table), id, !is_pinned).await?);
+    let is_pinned = table.get(id).is_some_and(Namespace::is_reserved)
+        || this.system.read(&system).await?.map.lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned);
+    if change.limits_total_bytes() && !is_pinned {
+        let why = "only a pinned (etcd-compatible) namespace has a quota of total bytes; limit this one with --bytes";
+        return Err(Reject::invalid(format!("cannot {change}: {why}")).into());
     }
+    if is_pinned && let NamespaceChange::Rename { name, to, .. } = change {
+        succession::check_pinned_rename(this, &system, id, (name, to)).await?;
+    }
+    ops.extend(succession::note(this, &system, (policy.namespaces(), &mut table), id, !is_pinned).await?);
 
     ops.extend(set_namespace(&table, id));
     let replaced = policy.namespaces().named(change.name()).filter(|_| is_replacement).map(|old| old.id);
@@ -173,7 +166,7 @@ async fn change_namespace_if(
                 return Err(Reject::invalid(why).into());
             }
             next.pass_on(before.id, id);
-        } else if is_pinned(before.id) && !before.is_reserved() && this.level.allows(Level::HARDENING) {
+        } else if is_pinned(before.id) && !before.is_reserved() {
             next.note_freed_names(&this.disk, &system, before).await?;
         }
     }
@@ -298,10 +291,10 @@ pub(crate) async fn revoke_keys(this: &ThisNode, keys: &BTreeMap<Fingerprint, No
 }
 
 /// Registers the public keys of the members' certificate files, so that removing a node can revoke its key.
-pub(crate) async fn register_keys(access: &Access, level: &ClusterLevel, system: &Group, statuses: &Statuses) {
+pub(crate) async fn register_keys(access: &Access, system: &Group, statuses: &Statuses) {
     let used = statuses.iter().filter_map(|(node, status)| Some((node.id, status.as_ref().ok()?.access.certificate_key?)));
     let used: Vec<_> = used.collect();
-    if used.is_empty() || !level.allows(Level::ACCESS) {
+    if used.is_empty() {
         return;
     }
     let before = access.policy().rules().head.clone();

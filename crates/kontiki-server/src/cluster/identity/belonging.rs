@@ -130,7 +130,7 @@ fn as_applicant<'a>(own: &Applicant, others: &'a [Answer]) -> Decision<'a> {
         return Decision::Wait;
     }
 
-    let is_willing = |peer: &&Answer| peer.stage < begun && addr_of(peer.id).as_ref() == Some(&peer.addr);
+    let is_willing = |peer: &&Answer| peer.stage < begun && !peer.is_too_old && addr_of(peer.id).as_ref() == Some(&peer.addr);
     if peers.into_iter().filter(is_willing).count() + 1 == own.members.len() { Decision::Create } else { Decision::Wait }
 }
 

@@ -1,6 +1,7 @@
 //! Creates the cluster. Every member opens its replica of the system partition once it knows that there is no cluster yet, and
 //! the first voter initialises the Raft group. The group's leader then writes the partition map and the node entries in one
-//! write, on condition that no cluster exists. However often this is interrupted or repeated, it yields exactly one map.
+//! write, at the newest cluster level that all members know, on condition that no cluster exists. However often this is interrupted
+//! or repeated, it yields exactly one map.
 //!
 //! ```text
 //!   all members: ask the others (`founding`), open p1 ──> first voter: initialise
@@ -91,6 +92,8 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
     let system = plan.system().filter(|system| opens && (system.replica_on(this.node).is_some() || this.own.is_id_provisional()));
     let mut nodes: Vec<_> =
         plan.members.iter().map(|(id, addr)| NodeInfo { id: *id, addr: addr.clone(), ..NodeInfo::default() }).collect();
+    // A node that resumes the creation has asked nobody, and knows only that every member supports the floor.
+    let mut level = if nodes.len() == 1 { this.level.known() } else { Level::OLDEST };
     if let Some(system) = system {
         let voters: Vec<_> = system.replicas.iter().map(|replica| replica.node).collect();
         let known = tokio::select! {
@@ -98,11 +101,12 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
             () = this.stopping.cancelled() => return,
         };
         let Some(known) = known else { return };
-        nodes.iter_mut().for_each(|node| {
+        level = known.values().map(|status| status.known_level).fold(this.level.known(), Level::min);
+        for node in nodes.iter_mut().filter(|node| voters.contains(&node.id)) {
             if let Some(known) = known.get(&node.id) {
-                *node = NodeInfo { addr: std::mem::take(&mut node.addr), ..known.clone() };
+                *node = NodeInfo { addr: std::mem::take(&mut node.addr), ..known.node.clone() };
             }
-        });
+        }
 
         while replica::open(&this, system.clone()).await.is_err() {
             tokio::select! {
@@ -116,12 +120,12 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
     if let Some(own) = nodes.iter_mut().find(|node| node.id == this.node) {
         *own = NodeInfo { addr: std::mem::take(&mut own.addr), ..this.own.info() };
     }
-    found_cluster(&this, &plan, &nodes).await;
+    found_cluster(&this, &plan, &nodes, level).await;
 }
 
 /// Writes the first map as soon as this node leads the system partition, unless a map exists. Returns once this node has a
 /// map.
-async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo]) {
+async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo], level: Level) {
     let Some(mut leadership) = this.replicas.get(PartitionId::SYSTEM).map(|system| system.leadership()) else { return };
     if nodes.len() == 1 {
         // A single node elects itself at once, so it need not lose a whole pause below.
@@ -131,7 +135,7 @@ async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo]) {
     while map.borrow_and_update().partitions.is_empty() {
         // Look the replica up each time, because it is reopened if a disk fault stops it.
         if let Some(system) = this.replicas.get(PartitionId::SYSTEM).filter(Group::is_leader) {
-            match write_first_map(this, &system, plan, nodes).await {
+            match write_first_map(this, &system, plan, nodes, level).await {
                 Ok(()) => tracing::debug!(node = %this.node, "the cluster has a map"),
                 Err(error) => tracing::info!(node = %this.node, %error, "the first map is not written yet"),
             }
@@ -145,7 +149,13 @@ async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo]) {
     }
 }
 
-async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[NodeInfo]) -> Result<(), CallError> {
+async fn write_first_map(
+    this: &ThisNode,
+    system: &Group,
+    plan: &Plan,
+    nodes: &[NodeInfo],
+    level: Level,
+) -> Result<(), CallError> {
     let key = system::cluster_key();
     let exists = Read::Get { keys: vec![key.clone()] };
     let found = system.read(&ReadLevel::Linearizable, &exists, READ_TIMEOUT).await?;
@@ -158,30 +168,20 @@ async fn write_first_map(this: &ThisNode, system: &Group, plan: &Plan, nodes: &[
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
     ops.extend(plan.partitions().iter().map(put_descriptor));
     ops.extend(nodes.iter().map(put_node));
-    if this.level.known() >= Level::FEW_PARTITIONS && !plan.inherits_split_keys {
+    if !plan.inherits_split_keys {
         ops.extend(merging_by_default(&plan.split_keys));
     }
 
-    let is_closed = this.access.is_always_closed && this.level.known() >= Level::ACCESS;
-    if is_closed {
+    if this.access.is_always_closed {
         ops.push(system::access::put_head(&Rules::empty(Rules::UNWRITTEN + 1, Mode::Closed).head));
     }
-
-    if nodes.len() == 1 && this.level.known() > Level::FIRST {
-        // There is no other node whose supported cluster level has to be checked.
-        ops.push(level::put(this.level.known()));
-    } else if is_closed {
-        // The members of a cluster that requires authentication use TLS. TLS was introduced with this cluster level, so they all
-        // support the level.
-        ops.push(level::put(Level::ACCESS));
-    }
+    ops.push(level::put(level));
 
     // If another leader wrote a map first, that map stays.
     write_if(system, vec![Condition::Absent { key }], ops).await.map(drop)
 }
 
-/// Returns the operations that enable automatic merges and exempt the initial split keys from them. No cluster level is required:
-/// every program version that can merge honours both records, and older versions never read them.
+/// Returns the operations that enable automatic merges and exempt the initial split keys from them.
 fn merging_by_default(split_keys: &[Bytes]) -> impl Iterator<Item = Op<Bytes>> {
     let mut settings = PartitionSettings::default();
     settings.merge = true;

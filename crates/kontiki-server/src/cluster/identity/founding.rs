@@ -6,9 +6,9 @@
 //! that has no replica of the system partition yet.
 //!
 //! The members also agree on the cluster's id here (`directory::cluster_ids`). Each starts with an id derived from the options.
-//! The first voter chooses the final id, which is normally unique. Every
+//! The first voter chooses the final id, which is unique. Every
 //! other member adopts a unique id as soon as any member reports one. It keeps the derived id if the first voter has opened its
-//! replica under that id.
+//! replica under that id, as version 0.1.0 could.
 //!
 //! **Invariant:** a node stores the cluster's final id before it opens a replica or accepts a map.
 //!
@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_client::{ClientOptions, NodeStatus};
-use kontiki_types::{ClusterId, Level, NodeId, NodeInfo, PartitionMap};
+use kontiki_types::{ClusterId, Level, NodeId, PartitionMap};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -32,6 +32,7 @@ use crate::base::remote::remote;
 use crate::cluster::identity::belonging::{self, Answer, Applicant, Decision, Holding, Stage, decide};
 use crate::cluster::identity::expected::{self, Expected};
 use crate::cluster::identity::restored;
+use crate::cluster::members::floor;
 use crate::directory::cluster_ids::{is_derived, may_be_same, unique};
 use crate::directory::identity::Identity;
 use crate::state::Network;
@@ -66,7 +67,7 @@ pub(crate) struct Terms {
 }
 
 /// Waits until it is known whether the cluster has yet to be created, and what its id is. `voters` are the `members` that
-/// hold the system partition. If the cluster is to be created and this node is a voter, returns the other voters. Returns `None`
+/// hold the system partition. If the cluster is to be created and this node is a voter, returns the other members. Returns `None`
 /// if the cluster exists and this node has received its map, or must restart to join it.
 pub(crate) async fn is_to_begin(
     this: &ThisNode,
@@ -74,7 +75,7 @@ pub(crate) async fn is_to_begin(
     members: &[(NodeId, String)],
     voters: &[NodeId],
     terms: &Terms,
-) -> Option<BTreeMap<NodeId, NodeInfo>> {
+) -> Option<BTreeMap<NodeId, NodeStatus>> {
     let others: Vec<_> = members.iter().filter(|(id, _)| *id != this.node).collect();
     let mut own = Applicant {
         id: this.node,
@@ -117,10 +118,7 @@ pub(crate) async fn is_to_begin(
                         wake_at = Instant::now() + LOOK_AGAIN_AFTER;
                     }
                     Expected::ByNobody if !has_listened => wake_at = listens_until.min(Instant::now() + LOOK_AGAIN_AFTER),
-                    Expected::ByNobody if founding.settle_id().await => {
-                        let voting = founding.peers.iter().filter(|(id, _)| voters.contains(id));
-                        return Some(voting.map(|(id, status)| (*id, status.node.clone())).collect());
-                    }
+                    Expected::ByNobody if founding.settle_id().await => return Some(founding.peers),
                     Expected::ByNobody => {}
                 }
             }
@@ -189,6 +187,8 @@ impl Founding<'_> {
                 "a node on {host} expects a member of the cluster {cluster} at this address, so no new cluster is created; \
                  empty the data directory, and start this node with `join` and the address of a member, or on another port"
             );
+        } else if let Some(old) = self.peers.values().find(|status| status.known_level < Level::OLDEST) {
+            tracing::warn!("no cluster is created: {}", floor::too_old(old));
         } else if !missing.is_empty() {
             let missing = missing.join(", ");
             tracing::warn!(
@@ -206,10 +206,6 @@ impl Founding<'_> {
         }
         if self.first_voter != Some(this.node) {
             return self.keeps_derived_id;
-        }
-        let mut levels = self.peers.values().map(|status| status.known_level).chain([this.level.known()]);
-        if levels.any(|known| known < Level::HARDENING) {
-            return true;
         }
         self.adopt(unique(this.own.identity().cluster, this.own.identity().store)).await;
         true

@@ -13,9 +13,7 @@ use kontiki_storage::system;
 use kontiki_storage::system::access::{head_is, put_head};
 use kontiki_storage::system::membership::set_readmitted;
 use kontiki_types::limits::{NODES_EVER_MAX, NODES_MAX};
-use kontiki_types::{
-    Bytes, CallError, Condition, Level, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, address, key,
-};
+use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, address, key};
 use tokio::time::timeout;
 
 use crate::cluster::members::{given_up, level, readmission, replication};
@@ -168,7 +166,7 @@ async fn evict(this: &ThisNode, system: &Group, known: &PartitionMap) -> Result<
     can_remove(&view, old.id, false).map_err(|refusal| refused(&this.access, &view, &refusal))?;
 
     let mut ops = vec![put_node(&NodeInfo { state: NodeState::Gone, ..old.clone() })];
-    if old.state == NodeState::Active && this.level.allows(Level::MEMBERSHIP) {
+    if old.state == NodeState::Active {
         ops.push(set_readmitted(old.id, true));
     }
 

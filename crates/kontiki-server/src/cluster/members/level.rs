@@ -86,7 +86,7 @@ async fn begin(own: &OwnIdentity, standing: &Standing, env: &Env, dir: &Arc<dyn 
     let closing = dir.clone();
     match env.blocking(move || small_file::raise(closing.as_ref(), IDENTITY_FILE, level)).await {
         Ok(Ok(())) => {
-            own.level.raise(level);
+            own.raise_level(level);
             tracing::info!(%node, %level, "the cluster has reached a new level: older programs cannot take part any more");
             true
         }

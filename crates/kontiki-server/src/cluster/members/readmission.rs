@@ -20,7 +20,7 @@ use kontiki_storage::system;
 use kontiki_storage::system::membership::set_readmitted;
 use kontiki_types::access::Need;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, Condition, Level, NodeInfo, NodeState, Op, PartitionId, PartitionMap, Reject, address, key,
+    Bytes, CallError, ClusterId, Condition, NodeInfo, NodeState, Op, PartitionId, PartitionMap, Reject, address, key,
 };
 use tokio::time::sleep;
 
@@ -41,7 +41,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Records the readmission of the former member at `addr`. This node must lead the system partition.
 pub(crate) async fn readmit(this: &ThisNode, origin: &Origin, addr: &str) -> Result<(), CallError> {
-    this.level.check(Level::MEMBERSHIP)?;
     let system = system_write::newest(this).await?;
     this.authorizer.authorize(origin, "Cluster/Readmit", Need::Admin)?;
     let held = this.system.read(&system).await?;
@@ -159,7 +158,7 @@ impl Readmission {
         let addr = self.own.info().addr;
         let is_former = map.node(node).is_some_and(|own| !own.state.is_member());
         // A Kontiki version that does not support the cluster's level could not join.
-        if !is_former || !(Level::MEMBERSHIP..=self.own.level.known()).contains(&map.level) {
+        if !is_former || map.level > self.own.level.known() {
             return Ok(());
         }
 

@@ -12,7 +12,7 @@ use kontiki_storage::system::membership::set_namespace_replicas;
 use kontiki_types::access::Need;
 use kontiki_types::limits::PARTITIONS_MAX;
 use kontiki_types::replication::{Replication, check_factor};
-use kontiki_types::{Bytes, CallError, Level, NamespaceId, NodeState, Op, PartitionId, PartitionMap, Reject, encoding};
+use kontiki_types::{Bytes, CallError, NamespaceId, NodeState, Op, PartitionId, PartitionMap, Reject, encoding};
 
 use crate::cluster::system::{audit, system_write};
 use crate::state::origin::Origin;
@@ -26,15 +26,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const REPAIRABLE: u32 = 3;
 
 /// Returns the replication factors, from this node's replica of the system partition or else from its leader.
-pub(crate) async fn factors(
-    replicas: &Replicas,
-    system: &SystemPartition,
-    network: &Network,
-    map: &PartitionMap,
-) -> Option<Replication> {
-    if map.level < Level::MEMBERSHIP {
-        return None;
-    }
+pub(crate) async fn factors(replicas: &Replicas, system: &SystemPartition, network: &Network) -> Option<Replication> {
     match replicas.get(PartitionId::SYSTEM) {
         Some(replica) => system.read(&replica).await.ok().map(|held| Replication::clone(&held.replication)),
         None => {
@@ -47,7 +39,7 @@ pub(crate) async fn factors(
 /// Says how each partition on this node gets two other replicas.
 pub(crate) async fn way_to_three_replicas(this: &ThisNode) -> String {
     let map = this.map.current();
-    let Some(now) = factors(&this.replicas, &this.system, &this.network, &map).await else {
+    let Some(now) = factors(&this.replicas, &this.system, &this.network).await else {
         return "`kontiki replicas` shows which numbers to raise".to_owned();
     };
 
@@ -79,7 +71,6 @@ pub(crate) async fn set(
     replicas: Option<u32>,
 ) -> Result<(), CallError> {
     replicas.map_or(Ok(()), check_factor)?;
-    this.level.check(Level::MEMBERSHIP)?;
 
     // The lock and the condition on the rules keep the namespace from being removed or replaced meanwhile.
     let _one_at_a_time = this.access.changing.lock().await;
@@ -204,7 +195,7 @@ mod tests {
         let factors = factors(3, &[(2, 5), (3, 1)]);
         let [old, new, plain] = [2, 3, 4].map(NamespaceId);
         assert_eq!(follow(&factors, old, false, None), None);
-        assert_eq!(follow(&factors, plain, true, None), None, "nothing is written below cluster level 15");
+        assert_eq!(follow(&factors, plain, true, None), None, "nothing has to change");
         assert_eq!(follow(&factors, old, true, None), Some(set_namespace_replicas(old, None)));
         assert_eq!(follow(&factors, new, false, Some(old)), Some(set_namespace_replicas(new, Some(5))));
         assert_eq!(follow(&factors, new, false, Some(plain)), Some(set_namespace_replicas(new, None)));

@@ -15,7 +15,7 @@ use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::namespace::NamespaceChange;
 use kontiki_types::pinned::{Body, Change, PinnedStep};
-use kontiki_types::{CallError, Descriptor, KeyRange, Level, Reject};
+use kontiki_types::{CallError, Descriptor, KeyRange, Reject};
 
 use crate::cluster::access::access_change::{change_namespace, former_pinned_names, release_reservation};
 use crate::cluster::reshape::Repartitioner;
@@ -26,7 +26,6 @@ use crate::state::this_node::ThisNode;
 /// Creates a pinned namespace unless it exists. Returns the version of the rules that contains it. With `only_once`,
 /// creation is refused if a pinned namespace had the name before.
 pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once: bool) -> Result<u64, CallError> {
-    this.level.check(if only_once { Level::HARDENING } else { Level::PINNED })?;
     this.authorizer.authorize(origin, "Namespaces/Change", Need::Admin)?;
 
     let _one_at_a_time = this.repartitioning.pinning.lock().await;

@@ -11,7 +11,7 @@ use kontiki_types::lease::EndStep;
 use kontiki_types::limits::LEASE_CALL_MAX;
 use kontiki_types::pinned::{self, Body, Change, Delete, Freshness, Import, OpReply, PinnedStep, Query};
 use kontiki_types::read::{ReadData, Scan};
-use kontiki_types::{Bytes, CallError, ClusterLevel, KeyRange, Level, Op, OpResult, Read, Write};
+use kontiki_types::{Bytes, CallError, KeyRange, Op, OpResult, Read, Write};
 use tokio::time::sleep;
 
 use super::pinning;
@@ -33,7 +33,7 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
         for group in this.replicas.all().into_iter().filter(Group::is_leader) {
             let gone = gone_in(&this.access, &group);
             let is_done = match before.get(&group.partition()) {
-                Some((known, is_done)) if *known == gone => *is_done || purge(&this.disk, &this.level, &group, &gone).await,
+                Some((known, is_done)) if *known == gone => *is_done || purge(&this.disk, &group, &gone).await,
                 _ => false,
             };
             seen.insert(group.partition(), (gone, is_done));
@@ -44,7 +44,7 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
 /// Purges without waiting for writes in flight.
 pub(super) async fn run_once(this: &ThisNode) {
     for group in this.replicas.all().into_iter().filter(Group::is_leader) {
-        purge(&this.disk, &this.level, &group, &gone_in(&this.access, &group)).await;
+        purge(&this.disk, &group, &gone_in(&this.access, &group)).await;
     }
 }
 
@@ -56,11 +56,11 @@ fn gone_in(access: &Access, group: &Group) -> Vec<KeyRange> {
 }
 
 /// Purges the ranges in `gone`, and returns whether the purge is complete.
-async fn purge(disk: &Disk, level: &ClusterLevel, group: &Group, gone: &[KeyRange]) -> bool {
+async fn purge(disk: &Disk, group: &Group, gone: &[KeyRange]) -> bool {
     for keys in gone {
         let purged = async {
             delete(disk, group, keys.clone()).await?;
-            drop_expiry_records(disk, level, group, keys).await
+            drop_expiry_records(disk, group, keys).await
         };
         if let Err(error) = purged.await {
             tracing::debug!(partition = %group.partition(), %error, "a namespace is not purged yet; it is tried again");
@@ -86,7 +86,7 @@ async fn delete(disk: &Disk, group: &Group, mut left: KeyRange) -> Result<(), Ca
 
 /// Drops the leases and TTL deadlines of a range whose keys have been deleted. Otherwise they would, until they expire, use up
 /// capacity that the partition's other namespaces need.
-async fn drop_expiry_records(disk: &Disk, level: &ClusterLevel, group: &Group, range: &KeyRange) -> Result<(), CallError> {
+async fn drop_expiry_records(disk: &Disk, group: &Group, range: &KeyRange) -> Result<(), CallError> {
     let mut unread = range.clone();
     while group.reader().has_ends() {
         let reader = group.reader().clone();
@@ -104,7 +104,6 @@ async fn drop_expiry_records(disk: &Disk, level: &ClusterLevel, group: &Group, r
             break;
         }
 
-        level.check(Level::HARDENING)?;
         if !own.contains_range(range) {
             return Err(CallError::unavailable("the partition was split meanwhile"));
         }

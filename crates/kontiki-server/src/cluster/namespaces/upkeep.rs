@@ -1,23 +1,17 @@
 //! Namespace maintenance on the leader of the system partition. It removes deleted namespaces once their one-day grace
-//! period has passed. Below `Level::FEW_PARTITIONS`, it also splits partitions at the boundaries of namespaces that should not
-//! share one.
+//! period has passed.
 
-use std::collections::BTreeMap;
+use std::time::Duration;
 
-use kontiki_placement::load::Periods;
-use kontiki_placement::namespaces::{is_busy, next_cut};
 use kontiki_raft::Group;
 use kontiki_storage::system::partitioning::delete_cut;
-use kontiki_types::limits::WRITE_OPS_MAX;
+use kontiki_types::limits::WRITE_RAISED_OPS_MAX;
 use kontiki_types::namespace::NamespaceChange;
-use kontiki_types::partitioning::BoundaryReason;
-use kontiki_types::{CallError, Level, NamespaceId, PartitionId, key};
-use tokio::time::{Instant, sleep};
+use kontiki_types::{CallError, PartitionId, key};
+use tokio::time::sleep;
 
-use super::usage;
 use crate::cluster::access::access_change::change_namespace;
 use crate::cluster::access::clocks;
-use crate::cluster::reshape::Repartitioner;
 use crate::cluster::system::system_write::{self, leading};
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
@@ -26,21 +20,13 @@ use crate::state::this_node::ThisNode;
 const POLL_TICKS: u32 = 2;
 
 /// Runs the maintenance loop. Never returns.
-pub(super) async fn run(this: &ThisNode, periods: Periods, may_split: bool) {
-    let mut busy_since = BTreeMap::new();
+pub(super) async fn run(this: &ThisNode, tick: Duration) {
     loop {
-        sleep(periods.tick * POLL_TICKS).await;
-        let Ok(system) = leading(&this.replicas, PartitionId::SYSTEM) else {
-            busy_since.clear();
-            continue;
-        };
+        sleep(tick * POLL_TICKS).await;
+        let Ok(system) = leading(&this.replicas, PartitionId::SYSTEM) else { continue };
         remove_deleted(this).await;
         if let Err(error) = forget_split_keys(this, &system).await {
             tracing::info!(%error, "the split keys of a deleted namespace are not removed yet");
-        }
-        let may_split = may_split && !this.level.allows(Level::FEW_PARTITIONS);
-        if may_split && let Err(error) = split_between_namespaces(this, &system, periods, &mut busy_since).await {
-            tracing::info!(%error, "a namespace has no partitions of its own yet");
         }
     }
 }
@@ -78,27 +64,7 @@ async fn forget_split_keys(this: &ThisNode, system: &Group) -> Result<(), CallEr
     let ops: Vec<_> = {
         let policy = this.access.policy();
         let gone = held.partitioning.cuts.iter().filter(|split_key| policy.namespaces().is_gone(key::namespace_of(split_key)));
-        gone.take(WRITE_OPS_MAX).map(|split_key| delete_cut(split_key)).collect()
+        gone.take(WRITE_RAISED_OPS_MAX).map(|split_key| delete_cut(split_key)).collect()
     };
     if ops.is_empty() { Ok(()) } else { system_write::write(system, Vec::new(), ops).await }
-}
-
-async fn split_between_namespaces(
-    this: &ThisNode,
-    system: &Group,
-    periods: Periods,
-    busy_since: &mut BTreeMap<NamespaceId, Instant>,
-) -> Result<(), CallError> {
-    let usages = usage::total(this).await;
-    let now = Instant::now();
-    let busy = usages.iter().filter(|(_, usage)| is_busy(usage));
-    *busy_since = busy.map(|(id, _)| (*id, busy_since.get(id).copied().unwrap_or(now))).collect();
-    let stays_busy = |id| busy_since.get(&id).is_some_and(|since| now - *since >= periods.window);
-    let held = this.system.read(system).await?;
-    let settings = held.partitioning.settings.unwrap_or_default();
-    let at = next_cut(&held.map, this.access.policy().namespaces(), &settings, &usages, stays_busy);
-    match at {
-        Some(at) => Repartitioner::new(this, system)?.ensure_boundary(&at, BoundaryReason::Namespace).await.map(drop),
-        None => Ok(()),
-    }
 }

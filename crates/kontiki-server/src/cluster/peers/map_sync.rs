@@ -22,7 +22,7 @@ use futures::future::join_all;
 use kontiki_client::{Client, ClientOptions, Dial, Endpoint};
 use kontiki_raft::Members as _;
 use kontiki_types::problem::{Problem, Severity, code};
-use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionId, PartitionMap};
+use kontiki_types::{CallError, ClusterId, NodeId, PartitionId, PartitionMap};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -125,7 +125,7 @@ pub(crate) async fn keep_members(
         let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != own.node());
         let others: Vec<_> = others.map(|info| (info.id, info.addr.clone())).collect();
         let has_news = others.iter().any(|other| !kept.contains(other) && !own.identity().members.contains(other));
-        if has_news && own.level.allows(Level::BATCHED) && !standing.is_excluded() {
+        if has_news && !standing.is_excluded() {
             let Some(dir) = disk.dir() else { return };
             match disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
                 Ok(Ok(stored)) => kept = stored,

@@ -74,7 +74,7 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
             this.peers.note_disk(*node, *fsync_us, *condition);
         }
         this.fitness.note_peer_full(conditions.iter().flatten().any(|condition| condition.is_full));
-        let connectivity = this.peers.end_round(this.node);
+        let connectivity = this.peers.connectivity(this.node);
         this.fitness.note_connectivity(connectivity, &map);
         if let Some(groups) = this.replicas.groups() {
             groups.note_peer_disks(&fsyncs_us);

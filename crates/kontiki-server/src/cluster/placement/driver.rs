@@ -186,11 +186,11 @@ impl Driver {
         let Ok(Held { map, partitioning, .. }) = self.this.system.read(system).await else { return POLL_EVERY };
         let statuses = of_the_right_nodes(&map, statuses);
         let all_known = record(&self.this.network, &self.this.own, system, &map, &statuses).await;
-        access_change::register_keys(&self.this.access, &self.this.level, system, &statuses).await;
+        access_change::register_keys(&self.this.access, system, &statuses).await;
         if self.has_port {
             access_change::bind_tokens(&self.this.access, &self.this.level, system).await;
         }
-        let answering = statuses.iter().filter(|(_, status)| status.is_ok() && map.level >= Level::SPLITS);
+        let answering = statuses.iter().filter(|(_, status)| status.is_ok());
         let answering: Vec<_> = answering.map(|(info, _)| info.id).collect();
         let reports = reports::gather(&self.this, answering.into_iter(), Some(partitioning.settings.unwrap_or_default())).await;
         let map_is_true = self.copy_descriptors(system, &statuses, &reports).await;
@@ -203,6 +203,10 @@ impl Driver {
         let mut view = self.view(&held, &statuses);
         self.add_partitioning(&mut view, &held, &reports);
         self.this.leaders.note_view(Some(view.clone()));
+        // Below the floor, the view only serves to decide whether a member can be removed.
+        if !self.this.level.allows(Level::OLDEST) {
+            return POLL_SOON;
+        }
         self.lift_seals(system, &view, &reports).await;
         if !moves || !all_known || !map_is_true {
             return POLL_SOON;
@@ -297,13 +301,11 @@ impl Driver {
 
         // Older program versions did not record every split key that a user requested, so the old merge rules still apply to
         // split keys of unknown origin.
-        let is_adaptive = view.map.level >= Level::FEW_PARTITIONS;
-        let has_old_rules = |at: &Bytes| !(is_adaptive && (held.merges_unknown || held.reasons.contains_key(at)));
+        let has_old_rules = |at: &Bytes| !held.merges_unknown && !held.reasons.contains_key(at);
         view.cuts = kept_bounds(self.this.access.policy().namespaces(), &held.partitioning.cuts);
         view.cuts.retain(|at| held.partitioning.cuts.contains(at) || has_old_rules(at));
         view.cuts.extend(self.failed_merges.given_up().cloned());
         view.unsettled = reports::unsettled(&view.map, reports);
-        view.may_reshape = view.map.level >= Level::SPLITS;
 
         for (node, capacity) in reports.iter().filter_map(|report| Some((report.node, report.capacity?))) {
             self.classifier.note_capacity(node, capacity);
@@ -314,7 +316,7 @@ impl Driver {
         view.classes = self.classifier.judge(view, &figures);
         for descriptor in &view.map.partitions {
             if let Some(class) = view.classes.get_mut(&descriptor.id) {
-                class.may_be_requested = is_adaptive && has_old_rules(&descriptor.range.start);
+                class.may_be_requested = has_old_rules(&descriptor.range.start);
                 class.is_merge_postponed = self.failed_merges.is_postponed(&descriptor.range.start);
             }
         }

@@ -130,7 +130,7 @@ impl Load {
         self.apply.tick(elapsed, apply_ns.wrapping_sub(self.apply_ns), Vec::new(), &told);
 
         let loads = (self.calls.load_us().unwrap_or(0), self.apply.load_us().unwrap_or(0));
-        let adaptive = adaptive_settings(told, this.level.now(), millicores, loads);
+        let adaptive = adaptive_settings(told, millicores, loads);
 
         let samples = self.meter.take_samples();
         let calls_overlap = self.meter.take_overlap();

@@ -15,9 +15,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_placement::{View, short_of_replicas};
 use kontiki_types::replication::Replication;
-use kontiki_types::{Descriptor, Incarnation, NodeInfo, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
+use kontiki_types::{Descriptor, Incarnation, Level, NodeInfo, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::members::floor;
 use crate::cluster::members::replication::{factors, with_factors};
 use crate::cluster::system::survey::{is_empty, of_the_right_nodes};
 use crate::state::{Event, MapCopy, Network, OwnIdentity, Replicas, Standing, SystemPartition};
@@ -85,6 +86,9 @@ impl Readiness {
         let Some(listed) = map.node(node).filter(|_| !map.partitions.is_empty()) else {
             return Err("the map does not list this node yet".to_owned());
         };
+        if !self.own.level.allows(Level::OLDEST) {
+            return Err(floor::why_not_reached(&map));
+        }
         self.check_reached(progress, &map, listed)?;
 
         let own: Vec<_> =
@@ -141,7 +145,7 @@ impl Readiness {
         if !view.alive.contains(&node) || view.alive.len() < 2 {
             return Err("no other node answers, so it is not known which replicas are meant for this one".to_owned());
         }
-        let factors = factors(&self.replicas, &self.system, &self.network, map).await;
+        let factors = factors(&self.replicas, &self.system, &self.network).await;
         let factors = factors.unwrap_or_else(|| Replication::new(reported, BTreeMap::new()));
         let view = with_factors(view, &factors);
         let factor = factors.namespaces.values().copied().fold(factors.cluster, u32::min);

@@ -15,7 +15,7 @@ use kontiki_client::backoff;
 use kontiki_placement::change;
 use kontiki_raft::Group;
 use kontiki_types::check::{CheckState, ROUND_PPM};
-use kontiki_types::{CallError, Descriptor, Error, ErrorKind, Level, NodeId, PartitionId, ReplicaId, Role};
+use kontiki_types::{CallError, Descriptor, Error, ErrorKind, NodeId, PartitionId, ReplicaId, Role};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::span::{PAGE_PAUSE, Pace, is_urgent};
@@ -58,15 +58,13 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
     // Delay the first check, because a node that has just started has more urgent work. A failed check is retried after the same
     // delay, which is ten minutes for a period of a week.
     let delay = period / 1000;
+    this.own.floor_reached().await;
     sleep(delay).await;
 
     let mut failed_at: BTreeMap<PartitionId, Instant> = BTreeMap::new();
     let mut pause = LOOK_EVERY;
     loop {
         sleep(std::mem::replace(&mut pause, LOOK_EVERY)).await;
-        if !this.level.allows(Level::REPLICA_CHECKS) {
-            continue;
-        }
 
         failed_at.retain(|_, at| at.elapsed() < delay);
         for partition in this.replicas.all().iter().filter(|group| group.is_leader()).map(Group::partition).collect::<Vec<_>>() {

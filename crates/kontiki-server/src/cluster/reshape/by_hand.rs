@@ -6,7 +6,7 @@ use std::time::Duration;
 use kontiki_storage::system::partitioning::{delete_cut, put_cut, put_merges_unknown};
 use kontiki_types::partitioning::{BoundaryReason, PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, Level, NodeId, PartitionMap, Reject, key, limits};
+use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, NodeId, PartitionMap, Reject, key, limits};
 use tokio::time::{Instant, sleep};
 
 use super::{Repartitioner, appends, map_update, reports};
@@ -26,7 +26,6 @@ const BUSY_US: u64 = 50_000;
 /// merge).
 pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Bytes) -> Result<Reshaped, CallError> {
     if bound == Bound::Add { limits::check_split_key(&at) } else { limits::check_key(&at) }?;
-    this.level.check(Level::SPLITS)?;
     let node = this.clone();
     let admitted = this.repartitioning.admit()?;
     let repartitioning = tokio::spawn(this.stopping.clone().run_until_cancelled_owned(async move {
@@ -51,9 +50,8 @@ pub(crate) async fn change_settings(this: &ThisNode, user: &str, change: Setting
     // Only a change that does nothing but enable merging allows merges across split keys of unknown origin. A change that also
     // includes other settings may come from a script or a recovery that merely repeats the former settings.
     let is_only_merge = change == SettingsChange::default().merge(true);
-    let allows_unknown = is_only_merge && !merges_unknown && this.level.allows(Level::FEW_PARTITIONS);
+    let allows_unknown = is_only_merge && !merges_unknown;
     if settings != now || allows_unknown {
-        this.level.check(Level::SPLITS)?;
         let (is_known, put) = held.put_settings(&settings);
         let ops = [put].into_iter().chain(allows_unknown.then(put_merges_unknown)).collect();
         audit::write(this, &system, (user, &format!("set the partitioning to {settings}")), vec![is_known], ops).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kontiki_raft::Group;
 use kontiki_storage::system::access::{append_audit, last_audit_row};
 use kontiki_types::access::AuditRow;
-use kontiki_types::{Bytes, CallError, Condition, Level, Op, PartitionId};
+use kontiki_types::{Bytes, CallError, Condition, Op, PartitionId};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -24,7 +24,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How often the row of a completed change may lose its number to a concurrent change.
 const CONFLICTS_MAX: usize = 100;
 
-/// Writes an administrative change made by `user`, together with its audit row if the cluster level supports audit rows. If a
+/// Writes an administrative change made by `user`, together with its audit row. If a
 /// condition fails, or a concurrent change takes the row's number, the error is transient, so that the caller decides again.
 pub(crate) async fn write(
     this: &ThisNode,
@@ -59,13 +59,11 @@ async fn write_if(
     mut conditions: Vec<Condition<Bytes>>,
     mut ops: Vec<Op<Bytes>>,
 ) -> Result<bool, CallError> {
-    if this.level.allows(Level::ACCESS) {
-        let reader = system.reader().clone();
-        let number = this.disk.blocking(move || last_audit_row(&reader)).await?? + 1;
-        let (is_next, row) = append_audit(&AuditRow { number, at_ms: this.wall_ms(), user: user.into(), change: change.into() });
-        conditions.push(is_next);
-        ops.extend(row);
-    }
+    let reader = system.reader().clone();
+    let number = this.disk.blocking(move || last_audit_row(&reader)).await?? + 1;
+    let (is_next, row) = append_audit(&AuditRow { number, at_ms: this.wall_ms(), user: user.into(), change: change.into() });
+    conditions.push(is_next);
+    ops.extend(row);
 
     let is_written = system_write::write_if(system, conditions, ops).await?;
     if is_written {
@@ -76,7 +74,6 @@ async fn write_if(
 
 /// Writes an audit row without an accompanying change. This node must lead the system partition.
 pub(crate) async fn record(this: &ThisNode, user: &str, change: &str) -> Result<(), CallError> {
-    this.level.check(Level::ACCESS)?;
     write_completed(this, &system_write::leading(&this.replicas, PartitionId::SYSTEM)?, (user, change), Vec::new()).await
 }
 

@@ -194,7 +194,7 @@ fn each_start_is_counted_and_a_copy_is_told_from_it() {
 fn a_start_names_those_that_it_descends_from_until_it_is_registered() {
     let dir = SimulatedDir::new(1);
     let copy = SimulatedDir::new(2);
-    let next = |dir: &SimulatedDir, seed| crate::directory::incarnation::next(dir, Level::STATED, seed).expect("counted");
+    let next = |dir: &SimulatedDir, seed| crate::directory::incarnation::next(dir, Level::OLDEST, seed).expect("counted");
     let first = next(&dir, 1).newest();
     crate::directory::incarnation::note_registered(&dir).expect("forgotten");
     small_file::write(&copy.disk, STARTS_FILE, &first).expect("copied");
@@ -215,12 +215,12 @@ fn a_start_names_those_that_it_descends_from_until_it_is_registered() {
 fn a_power_cut_during_a_start_forgets_no_ancestor() {
     for cut in 0.. {
         let dir = SimulatedDir::new(cut);
-        let registered = crate::directory::incarnation::next(&dir, Level::STATED, 1).expect("counted").newest();
-        crate::directory::incarnation::next(&dir, Level::STATED, 2).expect("counted");
+        let registered = crate::directory::incarnation::next(&dir, Level::OLDEST, 1).expect("counted").newest();
+        crate::directory::incarnation::next(&dir, Level::OLDEST, 2).expect("counted");
         dir.disk.cut_power_after(cut);
-        let cut_off = crate::directory::incarnation::next(&dir, Level::STATED, 3);
+        let cut_off = crate::directory::incarnation::next(&dir, Level::OLDEST, 3);
         dir.disk.crash();
-        let next = crate::directory::incarnation::next(&dir, Level::STATED, 4).expect("whole");
+        let next = crate::directory::incarnation::next(&dir, Level::OLDEST, 4).expect("whole");
         assert_eq!(next.starts().next(), Some(registered), "cut {cut}");
         if cut_off.is_ok() {
             return;

@@ -30,8 +30,6 @@ const CACHE_BYTES: usize = 8 * 1024 * 1024;
 pub struct Loader {
     load: Load,
     namespaces: Namespaces,
-    /// The cluster level that is recorded in the data directory.
-    level: Level,
     /// Keeps the directory locked. Declared last, so that the engine is closed first.
     dir: Arc<dyn DataDir>,
 }
@@ -53,7 +51,11 @@ impl Loader {
         let log = dir.log().map_err(|error| Fault::io(format!("opening the raft log in {}", path.display()), error))?;
         let offline = Offline::open(log, identity.store, LogOptions::default(), engine)?;
         match begin(offline, identity.node, Version::from_ms((env.wall_ms)())) {
-            Ok((load, namespaces)) => Ok(Self { load, namespaces, level, dir }),
+            Ok(_) if level < Level::OLDEST => Err(storage(format!(
+                "rows cannot be loaded into data directory {}: it is at cluster level {level}; start its node with this version first",
+                path.display()
+            ))),
+            Ok((load, namespaces)) => Ok(Self { load, namespaces, dir }),
             Err(CallError::Reject(Reject::Invalid { reason })) => {
                 Err(storage(format!("rows cannot be loaded into data directory {}: {reason}", path.display())))
             }
@@ -75,11 +77,6 @@ impl Loader {
         };
         if self.namespaces.get(namespace).is_none_or(|known| known.is_reserved()) {
             return Err(refused(ErrorKind::NoNamespace, "there is no such namespace; create it before the node is stopped"));
-        }
-        if ttl.is_some() && self.level < Level::LEASES {
-            let why =
-                format!("a TTL needs cluster level {}, and the cluster is at {}; raise level_max", Level::LEASES, self.level);
-            return Err(refused(ErrorKind::Invalid, &why));
         }
         let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self.load.put(namespace, key, value, ttl_ms).map_err(|error| match error {

@@ -8,7 +8,7 @@ use kontiki_storage::system::access::set_user;
 use kontiki_types::access::Need;
 use kontiki_types::logins::{LoginChange, Logins};
 use kontiki_types::namespace::Namespaces;
-use kontiki_types::{CallError, Condition, Level, NamespaceId, PartitionMap, Reject, key};
+use kontiki_types::{CallError, Condition, NamespaceId, PartitionMap, Reject, key};
 
 use super::{Next, check_members, hash_of, made, newest};
 use crate::state::origin::Origin;
@@ -16,7 +16,6 @@ use crate::state::this_node::ThisNode;
 
 /// Like [`super::change`], for etcd's accounts and roles. A change that has no effect is not written.
 pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &LoginChange, after: u64) -> Result<u64, CallError> {
-    this.level.check(Level::LOGINS)?;
     let _one_at_a_time = this.access.changing.lock().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access.policy());

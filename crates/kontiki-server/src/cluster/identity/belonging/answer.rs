@@ -38,6 +38,8 @@ pub(crate) struct Answer {
     pub nonce: u64,
     pub uptime_ms: u64,
     pub has_fault: bool,
+    /// Whether its program does not know the floor, so that no cluster can be created with it.
+    pub is_too_old: bool,
     /// The version of the newest write of a client. Reads leave the clock of a new partition at zero.
     pub written: Version,
     /// The address of each member, and whether a data directory was ever registered for it. Empty if the node has no map.
@@ -71,6 +73,7 @@ impl Answer {
             nonce: status.node.incarnation.nonce,
             uptime_ms: status.uptime_ms,
             has_fault: status.fault.is_some(),
+            is_too_old: status.known_level < Level::OLDEST,
             written,
             members: members().map(|node| (canonical(&node.addr), node.store.is_some())).collect(),
             former: map.nodes.iter().filter(|node| !node.state.is_member()).map(|node| canonical(&node.addr)).collect(),

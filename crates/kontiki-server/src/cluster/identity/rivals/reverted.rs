@@ -8,7 +8,7 @@ use futures::future::join_all;
 use kontiki_client::{Endpoint as _, NodeStatus};
 use kontiki_raft::Members as _;
 use kontiki_types::problem::{Problem, Severity, code};
-use kontiki_types::{Level, NodeId, NodeInfo};
+use kontiki_types::{NodeId, NodeInfo};
 use tokio::time::Instant;
 
 use super::REQUEST_TIMEOUT;
@@ -51,7 +51,7 @@ impl Reverted {
             self.compare(&this.map, node, &status);
         }
         self.report(&this.problems, &this.replicas);
-        if self.older.is_empty() && !others.is_empty() && this.level.allows(Level::MEMBERSHIP) && !this.standing.is_excluded() {
+        if self.older.is_empty() && !others.is_empty() && !this.standing.is_excluded() {
             self.keep(this, &others).await;
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use kontiki_placement::{Step, View};
 use kontiki_types::command::Route;
-use kontiki_types::{Error, Level, PartitionId};
+use kontiki_types::{Error, PartitionId};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -43,8 +43,7 @@ impl LastCopy {
         };
         let drops_sound = remove.iter().filter_map(|replica| descriptor.node_of(*replica)).any(is_sound);
         // A check needs every replica.
-        let can_check =
-            view.map.level >= Level::REPLICA_CHECKS && descriptor.replicas.iter().all(|one| view.alive.contains(&one.node));
+        let can_check = descriptor.replicas.iter().all(|one| view.alive.contains(&one.node));
         if !(leaves_one && drops_sound && can_check) {
             return true;
         }

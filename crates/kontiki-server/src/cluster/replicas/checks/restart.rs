@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use kontiki_client::backoff;
 use kontiki_raft::Group;
-use kontiki_types::{Bytes, CallError, Level, NodeId, PartitionId};
+use kontiki_types::{Bytes, CallError, NodeId, PartitionId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::span::{self, Pace, URGENT, is_urgent};
@@ -37,12 +37,10 @@ pub(super) async fn run(this: &ThisNode) {
     let mut failed: BTreeMap<PartitionId, (u32, Instant)> = BTreeMap::new();
     let mut has_work = false;
 
+    this.own.floor_reached().await;
     loop {
         let is_watching = !restarted.is_empty() || has_work;
         sleep(if is_watching { LOOK_EVERY } else { RETRY_MIN }).await;
-        if !this.level.allows(Level::REPLICA_CHECKS) {
-            continue;
-        }
 
         restarted.retain(|partition, before| {
             this.replicas.get(*partition).is_some_and(|group| completed_ms(&group) == *before && needs_round(&group))
