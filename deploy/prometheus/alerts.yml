@@ -167,11 +167,8 @@ groups:
           summary: "One zone or host holds a majority of the replicas in {{ $value }} of the partitions."
           runbook: docs/operate/monitoring.md#kontikizonerisk
 
-      # The chart of 0.1.2 marks an unknown zone with the prefix host/.
       - alert: KontikiZonesUnknown
-        expr: |
-          max by (job) (kontiki_problems{code="zone-unknown"}) > 0
-            or count by (job) (kontiki_node_info{zone=~"host/.*"}) > 1
+        expr: max by (job) (kontiki_problems{code="zone-unknown"}) > 0
         for: 1h
         labels:
           severity: warning

@@ -13,8 +13,8 @@ from pathlib import Path
 from chart import CHART, Json, expect_refusal, helm, install, isolated, run, start_api_server
 from harness import ROOT, DrillError, until
 
-# The last commit of version 0.1.0.
-RELEASED = "04e21b9"
+# The previous release, like `RELEASES` in the Makefile.
+RELEASED = "90e4bab"
 ZONE = "topology.kubernetes.io/zone"
 ZONES = {"h1": "a", "h2": "b", "h3": "c"}
 

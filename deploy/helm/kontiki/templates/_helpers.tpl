@@ -79,18 +79,6 @@ cluster. So its list grows with the pods. Listed nodes join a cluster if one of 
 {{ lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kontiki.fullname" .) | dig "spec" "template" "spec" dict | toJson }}
 {{- end }}
 
-{{/* A server replaces 0.0.0.0 if its pod has IPv6. The chart of 0.1.2 did that in a shell, and its image may still be in use. */}}
-{{- define "kontiki.anyAddress" -}}
-{{- $isIPv6 := false }}
-{{- range (include "kontiki.installed" . | fromJson).containers }}
-{{- $isIPv6 = or $isIPv6 (has "--listen=[::]:7601" (.args | default list)) }}
-{{- if contains "$POD_IPS" (toString .command) }}
-{{- $isIPv6 = lookup "v1" "Service" $.Release.Namespace (include "kontiki.fullname" $) | dig "spec" "ipFamilies" list | has "IPv6" }}
-{{- end }}
-{{- end }}
-{{- $isIPv6 | ternary "[::]" "0.0.0.0" }}
-{{- end }}
-
 {{/* Not empty if the pods restore a backup. After `--reuse-values`, the values of an older chart have no `restore`. */}}
 {{- define "kontiki.restores" -}}
 {{- if and (.Values.restore).from (not .Values.maintenance) }}

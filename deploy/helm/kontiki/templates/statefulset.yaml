@@ -115,14 +115,14 @@ spec:
           {{- else }}
           command: [kontiki]
           {{- end }}
-          {{- $any := include "kontiki.anyAddress" . }}
+          {{- /* A server replaces 0.0.0.0 if its pod has IPv6. */}}
           args:
             - server
             - --data=/var/lib/kontiki/node
-            - --listen={{ $any }}:7601
+            - --listen=0.0.0.0:7601
             - --advertise=$(POD_NAME).{{ include "kontiki.domain" . }}:7601
             - --members={{ include "kontiki.members" . }}
-            - --http={{ $any }}:7611
+            - --http=0.0.0.0:7611
             {{- if .Values.httpOpen }}
             - --http-open
             {{- end }}
