@@ -119,6 +119,7 @@ const ONLY: &[(&str, &[&str], &str)] = &[
     ("rustls*", &["kontiki-tls"], "one home for cryptography"),
     ("tokio-rustls", &["kontiki-tls"], "one home for cryptography"),
     ("aws-lc*", &["kontiki-tls"], "one home for cryptography"),
+    ("graviola", &["kontiki-tls"], "one home for cryptography"),
     ("rcgen", &["kontiki-tls"], "one home for cryptography"),
     ("x509*", &["kontiki-tls"], "one home for cryptography"),
     ("object_store", &["kontiki-backup"], "only backups talk to S3"),

@@ -154,8 +154,8 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "signature",
             "x509",
             "names",
-            "line",
             "provider",
+            "line",
         ],
     ),
 ];

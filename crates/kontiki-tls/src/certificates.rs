@@ -132,8 +132,12 @@ pub(crate) fn identity(pem: &Issued) -> Result<Arc<CertifiedKey>, Error> {
     }
     let key = PrivateKeyDer::from_pem_slice(tidy(&pem.key).as_bytes())
         .map_err(|_| config("the private key has no whole block -----BEGIN PRIVATE KEY-----; give it in PEM"))?;
-    let key = crate::provider::provider().key_provider.load_private_key(key);
-    let key = key.map_err(|_| config(format!("the private key cannot be used; give {USABLE_KEYS}")))?;
+    let key = crate::provider::provider()?.key_provider.load_private_key(key);
+    let key = key.map_err(|_| {
+        config(format!(
+            "the private key cannot be used; give {USABLE_KEYS} (in a service, P-521 needs the cargo feature `aws-lc-rs`)"
+        ))
+    })?;
     let parsed: Result<Vec<_>, _> = chain.iter().map(|der| Parsed::from_der(der)).collect();
     let parsed = parsed.map_err(|error| config(format!("the certificate is not valid X.509: {error}; issue it again")))?;
     let own = key.public_key().and_then(|public| parsed.iter().position(|one| one.public_key == public.as_ref()));

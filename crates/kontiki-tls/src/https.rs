@@ -32,7 +32,7 @@ pub fn https_client(pem: &[u8]) -> Result<impl Any + use<>, Error> {
 /// Like [`https_client`], but trusts the authorities of the operating system. Fails with `ErrorKind::Config` if it has none.
 #[cfg(feature = "system-roots")]
 pub fn https_client_of_system() -> Result<impl Any + use<>, Error> {
-    verified_by(Arc::new(rustls_platform_verifier::Verifier::new(provider()).map_err(|error| config(error.to_string()))?))
+    verified_by(Arc::new(rustls_platform_verifier::Verifier::new(provider()?).map_err(|error| config(error.to_string()))?))
 }
 
 /// Like [`https_client`], but for a client that only uses plain HTTP, and so needs no authorities.
@@ -48,11 +48,11 @@ pub(crate) fn client_config(pem: &str) -> Result<ClientConfig, Error> {
 fn trusting(certificates: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
-    verified_by(Arc::new(Listed { certificates, roots, algorithms: provider().signature_verification_algorithms }))
+    verified_by(Arc::new(Listed { certificates, roots, algorithms: provider()?.signature_verification_algorithms }))
 }
 
 fn verified_by(verifier: Arc<dyn ServerCertVerifier>) -> Result<ClientConfig, Error> {
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = ClientConfig::builder_with_provider(provider()?).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| config(format!("TLS cannot be set up: {error}")))?;
     let mut client = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     client.alpn_protocols = vec![b"http/1.1".to_vec()];

@@ -16,11 +16,11 @@
 //!   line          the text format of secrets and tokens
 //!   issue         generates certificates
 //!   x509          parses certificates
-//!   provider      connects rustls to aws-lc-rs, with rustls's own provider or a fallback
+//!   provider      chooses the cryptography that rustls uses
 //! ```
 //!
 //! **Invariant:** no other crate uses rustls, aws-lc-rs or rcgen. Each configuration is given its crypto provider
-//! explicitly, so the host process's default provider is neither read nor set.
+//! explicitly, so the host process's default provider is never set.
 
 mod certificates;
 mod chain;

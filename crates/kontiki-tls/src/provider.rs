@@ -1,25 +1,43 @@
-//! Chooses the crypto provider, which connects rustls to the cryptography of aws-lc-rs.
+//! Chooses the crypto provider, with which rustls encrypts records, exchanges keys and signs handshakes.
 //!
-//! The feature `aws-lc-rs` selects rustls's own provider. It cannot be a default, because features are shared with the host: if
-//! the host uses rustls's feature `ring`, a second one makes each of its calls of `ClientConfig::builder()` panic. rustls 0.24
-//! publishes its provider as a separate crate, which can then replace the fallback.
+//! 1. With the feature `aws-lc-rs`, it is rustls's own. That cannot be a default, because features are shared with the host: a
+//!    second provider feature beside the host's makes each of the host's calls of `ClientConfig::builder()` panic.
+//! 2. Otherwise it is Graviola, which is a separate crate and needs no such feature.
+//! 3. On a processor that Graviola does not support, it is the host's default provider.
 //!
-//! This crate's tests always use the fallback, because the program enables the feature for all other tests of the workspace.
+//! This crate's tests prefer Graviola, because the program enables the feature for all other tests of the workspace.
 
-#[cfg(any(test, not(feature = "aws-lc-rs")))]
-mod fallback;
+#[cfg(all(any(test, not(feature = "aws-lc-rs")), any(target_arch = "x86_64", target_arch = "aarch64")))]
+mod graviola;
 
 use std::sync::{Arc, LazyLock};
 
+use kontiki_types::Error;
 use rustls::crypto::CryptoProvider;
-#[cfg(all(not(test), feature = "aws-lc-rs"))]
-use rustls::crypto::aws_lc_rs::default_provider;
 
-#[cfg(any(test, not(feature = "aws-lc-rs")))]
-use self::fallback::default_provider;
+use crate::line::config;
 
-/// Returns the provider of every TLS configuration.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    static SHARED: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(default_provider()));
-    SHARED.clone()
+/// Returns the provider of every TLS configuration. Fails with `ErrorKind::Config` if there is none.
+pub(crate) fn provider() -> Result<Arc<CryptoProvider>, Error> {
+    static BUILT_IN: LazyLock<Option<Arc<CryptoProvider>>> = LazyLock::new(|| built_in().map(Arc::new));
+
+    BUILT_IN.clone().or_else(|| CryptoProvider::get_default().cloned()).ok_or_else(|| {
+        config(
+            "the default crypto provider for TLS does not support this processor; enable Kontiki's cargo feature `aws-lc-rs`, \
+             or first call rustls's `CryptoProvider::install_default`",
+        )
+    })
+}
+
+#[allow(unreachable_code, reason = "which choices exist depends on the build")]
+fn built_in() -> Option<CryptoProvider> {
+    #[cfg(all(any(test, not(feature = "aws-lc-rs")), any(target_arch = "x86_64", target_arch = "aarch64")))]
+    if ::graviola::util::is_cpu_supported() {
+        return Some(graviola::provider());
+    }
+
+    #[cfg(any(test, feature = "aws-lc-rs"))]
+    return Some(rustls::crypto::aws_lc_rs::default_provider());
+
+    None
 }

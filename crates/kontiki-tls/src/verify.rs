@@ -61,7 +61,7 @@ impl Presented {
 
 impl Trust {
     pub(crate) fn new(trusted: &[CertificateDer<'_>], node_names: &[String], is_node: bool) -> Result<Self, Error> {
-        let provider = crate::provider::provider();
+        let provider = crate::provider::provider()?;
         let authorities: Vec<_> = trusted.iter().filter_map(|der| Parsed::from_der(der).ok()).collect();
         // An unreadable certificate in the trusted list is ignored, unless it may have issued another trusted authority. That
         // case is an error, because the unreadable certificate's constraints on that authority would go unchecked.

@@ -54,7 +54,7 @@
 //!
 //! The feature `etcd` lets a node serve etcd clients: see [`NodeBuilder::etcd`].
 //!
-//! The feature `aws-lc-rs` makes TLS use rustls's own crypto provider instead of Kontiki's fallback. Enable it unless your
+//! The feature `aws-lc-rs` makes TLS use rustls's own crypto provider instead of Graviola. Enable it unless your
 //! program uses rustls with `ring`.
 //!
 //! The feature `testing`, meant for `dev-dependencies`, adds the module `testing`. It has a node in memory for ordinary

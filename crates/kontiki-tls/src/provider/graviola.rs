@@ -1,25 +1,16 @@
-//! The signature schemes that peers may use.
+//! Graviola's provider, with the signature algorithms of rustls's own, so that every build accepts the same certificates.
 
 use rustls::SignatureScheme as Scheme;
-use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use webpki::aws_lc_rs as lc;
 
-/// The schemes of the ECDSA suites of TLS 1.2.
-pub(super) const OF_CURVES: &[Scheme] =
-    &[Scheme::ED25519, Scheme::ECDSA_NISTP521_SHA512, Scheme::ECDSA_NISTP384_SHA384, Scheme::ECDSA_NISTP256_SHA256];
-
-/// The schemes of the RSA suites of TLS 1.2.
-pub(super) const OF_RSA: &[Scheme] = &[
-    Scheme::RSA_PSS_SHA512,
-    Scheme::RSA_PSS_SHA384,
-    Scheme::RSA_PSS_SHA256,
-    Scheme::RSA_PKCS1_SHA512,
-    Scheme::RSA_PKCS1_SHA384,
-    Scheme::RSA_PKCS1_SHA256,
-];
+/// Creates the provider. Using it panics on a processor that Graviola does not support.
+pub(super) fn provider() -> CryptoProvider {
+    CryptoProvider { signature_verification_algorithms: VERIFIED, ..rustls_graviola::default_provider() }
+}
 
 /// TLS 1.3 uses only the first algorithm of a scheme. In TLS 1.2, a scheme of ECDSA fixes the hash but not the curve.
-pub(super) static VERIFIED: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
+static VERIFIED: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
     all: &[
         lc::ECDSA_P256_SHA256,
         lc::ECDSA_P256_SHA384,
