@@ -32,7 +32,11 @@ impl LargeReads {
     }
 
     fn note_small(&self) {
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
+        // A response that loses a race is not counted, which only keeps one more get off the stream.
+        let left = self.0.load(Relaxed);
+        if left > 0 {
+            let _ = self.0.compare_exchange(left, left - 1, Relaxed, Relaxed);
+        }
     }
 }
 

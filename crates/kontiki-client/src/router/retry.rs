@@ -79,16 +79,26 @@ impl Pace {
 
     /// Records a call that succeeded at its first attempt.
     pub(crate) fn earn(&self) {
-        let _ = self.budget.fetch_update(Relaxed, Relaxed, |budget| (budget < self.budget_max).then(|| budget + 1));
+        // Of the calls that succeed in the same instant, one counts.
+        let budget = self.budget.load(Relaxed);
+        if budget < self.budget_max {
+            let _ = self.budget.compare_exchange(budget, budget + 1, Relaxed, Relaxed);
+        }
     }
 
     /// Returns the delay before retry number `repeat`, counted from 0. The delay is random, so that retries spread out. It is 50%
     /// to 100% of the exponential backoff, so that no retry is immediate. If the retry budget is exhausted, the maximum backoff
     /// is used.
     pub(crate) fn pause(&self, repeat: u32) -> Duration {
-        let spent = self.budget.fetch_update(Relaxed, Relaxed, |budget| budget.checked_sub(SUCCESSES_PER_REPEAT));
-        let step = if spent.is_ok() { backoff(self.min, self.max, repeat) } else { self.max };
-        step.mul_f64(self.rng.lock().random_range(0.5..1.0))
+        // Only the holder of this lock spends the budget, so it cannot shrink between the check and the subtraction.
+        let mut rng = self.rng.lock();
+        let step = if self.budget.load(Relaxed) >= SUCCESSES_PER_REPEAT {
+            self.budget.fetch_sub(SUCCESSES_PER_REPEAT, Relaxed);
+            backoff(self.min, self.max, repeat)
+        } else {
+            self.max
+        };
+        step.mul_f64(rng.random_range(0.5..1.0))
     }
 
     /// Returns a random number below `bound`, which is treated as at least 1. Used to choose among equivalent options.
