@@ -115,7 +115,29 @@ pub enum Command<B> {
     },
 }
 
+/// A pattern for every command that is a batch of steps, which binds the given field.
+macro_rules! of_steps {
+    ($field:ident) => {
+        Self::Steps { $field, .. } | Self::Led { $field, .. } | Self::Raised { $field, .. } | Self::Strict { $field, .. }
+    };
+}
+
 impl<B> Command<B> {
+    /// Returns the steps of a batch of steps. Any other command has none, not even `Writes`.
+    pub fn steps(&self) -> &[Step<B>] {
+        if let of_steps!(steps) = self { steps } else { &[] }
+    }
+
+    /// Like [`Command::steps`], for changing or taking them.
+    pub fn steps_mut(&mut self) -> Option<&mut Vec<Step<B>>> {
+        if let of_steps!(steps) = self { Some(steps) } else { None }
+    }
+
+    /// Returns the leader's wall clock in a batch of writes or steps.
+    pub fn stamp_ms(&self) -> Option<u64> {
+        if let Self::Writes { stamp_ms, .. } | of_steps!(stamp_ms) = self { Some(*stamp_ms) } else { None }
+    }
+
     /// Returns the cluster level that the command requires. No leader proposes the command while the cluster is below that level.
     pub fn level(&self) -> Level {
         match self {

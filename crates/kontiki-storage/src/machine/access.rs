@@ -43,11 +43,7 @@ impl Access {
     pub(crate) fn of_command(command: &Command<&[u8]>, pinned: NamespaceId) -> Vec<Self> {
         match command {
             Command::Writes { writes, .. } => writes.iter().map(Self::of_write).collect(),
-            Command::Steps { steps, .. }
-            | Command::Led { steps, .. }
-            | Command::Raised { steps, .. }
-            | Command::Strict { steps, .. } => steps.iter().map(|step| Self::of(step, pinned)).collect(),
-            _ => Vec::new(),
+            other => other.steps().iter().map(|step| Self::of(step, pinned)).collect(),
         }
     }
 

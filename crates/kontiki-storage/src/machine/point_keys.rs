@@ -20,11 +20,7 @@ pub(super) fn of<'c, 'e: 'c>(descriptor: &Descriptor, commands: impl Iterator<It
     for command in commands {
         match command {
             Command::Writes { writes, .. } => writes.iter().for_each(|write| keys.write(write)),
-            Command::Steps { steps, .. }
-            | Command::Led { steps, .. }
-            | Command::Raised { steps, .. }
-            | Command::Strict { steps, .. } => steps.iter().for_each(|step| keys.step(step)),
-            _ => {}
+            other => other.steps().iter().for_each(|step| keys.step(step)),
         }
     }
     keys.found

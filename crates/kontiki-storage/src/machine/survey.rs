@@ -101,12 +101,8 @@ impl Survey {
                 Command::Writes { writes, .. } => {
                     writes.iter().for_each(|write| survey.add_reads(write.conditions.iter(), write.ops.iter()))
                 }
-                Command::Steps { steps, .. }
-                | Command::Led { steps, .. }
-                | Command::Raised { steps, .. }
-                | Command::Strict { steps, .. } => steps.iter().for_each(|step| survey.add_step(descriptor, step)),
                 Command::Reshape(reshape) => survey.add_reshape(descriptor, reshape),
-                _ => {}
+                other => other.steps().iter().for_each(|step| survey.add_step(descriptor, step)),
             }
         }
         (!survey.ranges.is_empty()).then_some(survey)

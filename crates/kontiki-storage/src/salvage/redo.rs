@@ -45,14 +45,7 @@ impl Redo {
 
     /// Takes the next command of a group. The steps of etcd's API may belong to any of the namespaces `pinned`.
     pub fn note(&mut self, group: PartitionId, command: &Command<&[u8]>, pinned: &[NamespaceId]) {
-        let (Command::Writes { stamp_ms, .. }
-        | Command::Steps { stamp_ms, .. }
-        | Command::Led { stamp_ms, .. }
-        | Command::Raised { stamp_ms, .. }
-        | Command::Strict { stamp_ms, .. }) = command
-        else {
-            return;
-        };
+        let Some(stamp_ms) = command.stamp_ms() else { return };
 
         // No user key is in the system namespace, so such a key marks a pinned step.
         let mut accesses = Access::of_command(command, NamespaceId::SYSTEM);
@@ -72,7 +65,7 @@ impl Redo {
             let is_retry = access.request.is_some_and(|request| !self.requests.insert((request.session, request.sequence)));
             for (keys, outcome) in access.writes {
                 let is_conditional = access.is_conditional || is_retry;
-                self.note_write(keys, Last { group, stamp_ms: *stamp_ms, outcome, is_conditional, is_only: true });
+                self.note_write(keys, Last { group, stamp_ms, outcome, is_conditional, is_only: true });
             }
         }
     }

@@ -237,14 +237,7 @@ fn is_in_membership(group: &Group, entry: Entry) -> bool {
 
 /// Returns the keys of the first transaction that takes this kind of step in a command.
 fn txn_keys(command: &Command<&[u8]>, entry: Entry) -> Option<TxnKeys> {
-    let (Command::Steps { steps, .. }
-    | Command::Led { steps, .. }
-    | Command::Raised { steps, .. }
-    | Command::Strict { steps, .. }) = command
-    else {
-        return None;
-    };
-    steps.iter().find_map(|step| {
+    command.steps().iter().find_map(|step| {
         let Step::Txn(_, step) = step else { return None };
         match (entry, &**step) {
             (

@@ -184,21 +184,15 @@ fn command(entry: &Entry) -> Option<Command<&[u8]>> {
 
 /// Encodes a command without its request ids, because the entry that opened their session may be lost.
 fn without_requests(mut command: Command<&[u8]>) -> Bytes {
-    match &mut command {
-        Command::Writes { writes, .. } => writes.iter_mut().for_each(|write| write.request = None),
-        Command::Steps { steps, .. }
-        | Command::Led { steps, .. }
-        | Command::Raised { steps, .. }
-        | Command::Strict { steps, .. } => {
-            for step in steps {
-                match step {
-                    Step::Write(write) => write.request = None,
-                    Step::Pinned(step) => step.request = None,
-                    Step::Txn(..) | Step::Ends(..) => {}
-                }
-            }
+    if let Command::Writes { writes, .. } = &mut command {
+        writes.iter_mut().for_each(|write| write.request = None);
+    }
+    for step in command.steps_mut().into_iter().flatten() {
+        match step {
+            Step::Write(write) => write.request = None,
+            Step::Pinned(step) => step.request = None,
+            Step::Txn(..) | Step::Ends(..) => {}
         }
-        _ => {}
     }
     encoding::encode(&command).into()
 }
