@@ -31,7 +31,6 @@ mod bounds;
 pub(crate) mod can_stop;
 pub(crate) mod changes;
 pub(crate) mod check;
-pub(crate) mod contention;
 pub mod health;
 pub(crate) mod key;
 mod keys;
@@ -82,7 +81,6 @@ struct Shared {
     recent_versions: Recent,
     /// The highest version in any token passed to `merge_token`.
     merged: AtomicU64,
-    contended: Mutex<contention::Queues>,
     renewer: Renewer,
     /// The size of the events that all ordered watches of this client hold back.
     held_event_bytes: Arc<AtomicUsize>,
@@ -95,7 +93,6 @@ impl Shared {
             token: Mutex::default(),
             recent_versions: Recent::default(),
             merged: AtomicU64::new(0),
-            contended: Mutex::default(),
             renewer: Renewer::default(),
             held_event_bytes: Arc::default(),
         }

@@ -23,7 +23,7 @@ use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQ
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply,
@@ -127,6 +127,19 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Reads from this node's replica at a consistency level. May wait, within `timeout`, until the replica can serve that
     /// level.
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply>;
+
+    /// Reads keys for a transaction, which first waits for its turn on those that are busy. Also returns the positions of the keys
+    /// whose turns it then holds. Only a leader grants turns.
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        keys: Vec<Bytes>,
+        _turn: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        Box::pin(self.read(route, level, Read::Get { keys }, timeout).map_ok(|reply| (reply, Vec::new())))
+    }
 
     /// Advances the partition's clock to at least `to`, and returns the clock (leader only).
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version>;

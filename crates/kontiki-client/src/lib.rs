@@ -62,8 +62,6 @@ pub use client::can_stop::StopCheck;
 pub use client::changes::{ChangesOptions, ChangesPage};
 pub use client::check::ReplicaCheck;
 #[doc(hidden)]
-pub use client::contention::Contention;
-#[doc(hidden)]
 pub use client::health;
 pub use client::key::{Key, copied};
 pub use client::lease::Lease;

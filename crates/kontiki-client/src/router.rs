@@ -37,6 +37,7 @@ mod session;
 mod stream;
 mod takeover;
 mod token;
+mod turns;
 mod txn;
 mod watch;
 mod write;
@@ -56,6 +57,7 @@ pub(crate) use confirmed::Confirmed;
 pub(crate) use new_watches::EarlyWrites;
 pub(crate) use read::Served;
 pub(crate) use recent::Recent;
+pub(crate) use turns::{Taking, Turns};
 pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;
 
@@ -68,6 +70,7 @@ use self::peers::Peers;
 use self::replaced::Replaced;
 use self::retry::{Action, Pace, decide, may_be_applied};
 use self::session::Sessions;
+use self::turns::BusyKeys;
 use crate::dial::activity::unless_stalled;
 use crate::endpoint::{Answer, Endpoint};
 use crate::options::ClientOptions;
@@ -93,6 +96,7 @@ pub(crate) struct Router {
     pub(crate) sessions: Sessions,
     pub(crate) new_watches: Arc<NewWatches>,
     nearest: Nearest,
+    busy: Arc<BusyKeys>,
     searches: Searches,
     elections: Elections,
     pace: Pace,
@@ -185,6 +189,7 @@ impl Router {
             sessions: Sessions::default(),
             new_watches: Arc::default(),
             nearest: Nearest::default(),
+            busy: Arc::default(),
             searches: Searches::default(),
             elections: Elections::default(),
             pace: Pace::new(options.backoff_min, options.backoff_max, options.retry_budget, options.seed_or_random()),

@@ -21,6 +21,7 @@ mod pinned;
 mod report;
 mod reshape;
 mod route;
+mod turns;
 mod txn;
 mod watch;
 
@@ -43,7 +44,7 @@ use kontiki_types::pinned::{Answer as PinnedAnswer, Call as PinnedCall, Query};
 use kontiki_types::read::ReadData;
 use kontiki_types::report::{CallReport, Stage};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
@@ -389,6 +390,17 @@ impl Endpoint for Local {
         }
         let is_inline = is_counted || (!is_page && self.origin.link.is_some());
         self.admitted(is_inline.then_some(InlineShare::FREE), CallError::unavailable, call)
+    }
+
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        keys: Vec<Bytes>,
+        turn: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        self.serve_in_turn(route, level, keys, turn, timeout)
     }
 
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {

@@ -4,6 +4,7 @@
 
 mod parts;
 mod spans;
+mod turn;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::spans::Spans;
+pub use self::turn::{TURNS_MAX, TurnRequest};
 use crate::NamespaceId;
 use crate::lease::{EndStep, LeaseId};
 use crate::pinned::{Answer, PinnedStep, Refusal, Revision};

@@ -128,7 +128,11 @@ fn endless_conflicts_end_with_the_time() {
             tx.put("b", "never");
             other.put("z", "again").await
         });
-        refused(lost.await, ErrorKind::Conflict, "other writes changed what the transaction read, in each of * runs within *");
+        refused(
+            lost.await,
+            ErrorKind::Conflict,
+            "other writes changed what the transaction read, in each of * runs within *, last at `z`; *",
+        );
         assert_eq!(client.get("b").await?, None);
         Ok(())
     });

@@ -17,7 +17,7 @@ use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Reply,
@@ -158,6 +158,28 @@ impl Endpoint for Remote {
                 Answered::Clock(response) => convert::reply_of_clock(response),
                 _ => Err(wrong_response_type(false)),
             }
+        })
+    }
+
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        keys: Vec<Bytes>,
+        turn: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        let this = self.clone();
+        Box::pin(async move {
+            let question = || {
+                let turn = Some(convert::turn_to(turn.clone()));
+                Ok(Question::BatchGet(v1::BatchGetRequest { turn, ..convert::batch_get_request(route, &level, &keys)? }))
+            };
+            let Answered::BatchGet(mut response) = this.ask_for_rows(question, timeout).await? else {
+                return Err(wrong_response_type(false));
+            };
+            let held = std::mem::take(&mut response.turns);
+            Ok((convert::reply_of_batch_get(response)?, held))
         })
     }
 

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use super::confirmed::Confirmed;
+use super::turns::Turns;
 use crate::endpoint::Endpoint;
 
 /// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses a span's last exit as its end
@@ -46,6 +47,8 @@ pub(crate) struct Call {
     pub(super) confirmed: Option<Arc<Confirmed>>,
     /// Whether `confirmed` also applies to followers.
     pub(super) trusts_followers: bool,
+    /// Set for the reads of a transaction that may take turns on busy keys.
+    pub(super) turns: Option<Arc<Turns>>,
     /// Whether a snapshot read goes to the leader at once if the local follower has not reached its version.
     pub(super) skips_lagging: bool,
     /// Attempts made so far.
@@ -84,6 +87,7 @@ impl Call {
             on_behalf: None,
             confirmed: None,
             trusts_followers: false,
+            turns: None,
             skips_lagging: false,
             attempts: 0,
             pauses: 0,
@@ -107,6 +111,11 @@ impl Call {
     /// Makes the call a read of a transaction, which needs no quorum at the replicas that it has confirmed.
     pub(crate) fn trusting(self, confirmed: Arc<Confirmed>, trusts_followers: bool) -> Self {
         Self { confirmed: Some(confirmed), trusts_followers, ..self }
+    }
+
+    /// Makes a get take the turns on its busy keys.
+    pub(crate) fn taking(self, turns: Option<Arc<Turns>>) -> Self {
+        Self { turns, ..self }
     }
 
     /// Keeps a snapshot read from waiting for the local follower.

@@ -228,6 +228,16 @@ impl Router {
         loop {
             let (target, read) = self.target(call, aim, &place).await?;
 
+            // Only the leader grants the turn on a busy key.
+            if let (Some(turns), Read::Get { keys }) = (&call.turns, &read)
+                && turns.expects(keys)
+            {
+                has_tried_follower = true;
+                if std::mem::replace(&mut aim, Aim::Leader) != Aim::Leader {
+                    continue;
+                }
+            }
+
             // A nearby follower gets one chance to serve a linearizable read. If it fails, the leader is asked.
             if aim == Aim::Leader
                 && !has_tried_follower
@@ -265,7 +275,11 @@ impl Router {
             }
 
             let asked = level_at(call, level, &target);
-            let send = |time| target.endpoint.read(target.route, asked, read, time);
+            let turns = call.turns.clone();
+            let send = |time| match turns {
+                Some(turns) => turns.read(&target, asked, read, time),
+                None => target.endpoint.read(target.route, asked, read, time),
+            };
             let error = match self.attempt(call, &target, aim, false, send).await {
                 Ok(Ok(reply)) => {
                     // Outside of the follower's path above, only a leader answers a linearizable read.

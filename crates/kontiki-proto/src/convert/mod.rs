@@ -38,7 +38,7 @@ pub use read::{
 };
 pub use report::{attach_explanation, explanation};
 pub use space::Space;
-pub use txn::{read_ranges, validate_request};
+pub use txn::{read_ranges, turn, turn_to, validate_request};
 pub use write::{
     bounds_of_prefix, delete_range_response, delete_response, is_paged, open_session_response, put_response, txn_of, txn_request,
     write_of, write_of_delete, write_of_delete_range, write_of_put, write_reply, write_request, write_response,

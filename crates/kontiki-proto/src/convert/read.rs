@@ -117,6 +117,7 @@ pub fn batch_get_request(route: Route, level: &ReadLevel, keys: &[Bytes]) -> Res
     Ok(v1::BatchGetRequest {
         keys,
         level: read_level_to(level),
+        turn: None,
         route: Some(route_to(route)),
         namespace: String::new(),
         namespace_id: space.field(),
@@ -220,7 +221,7 @@ pub fn batch_get_response(from: Answerer, reply: ReadReply) -> Result<v1::BatchG
     let ReadData::Values(values) = reply.data else { return Err(wrong_kind()) };
     let lookup = |value: Option<Row>| Ok(v1::Lookup { row: value.map(row_to).transpose()?, clock: 0 });
     let lookups = values.into_iter().map(lookup).collect::<Result<_, Reject>>()?;
-    Ok(v1::BatchGetResponse { header, lookups })
+    Ok(v1::BatchGetResponse { header, lookups, turns: Vec::new() })
 }
 
 /// Builds the response to a `Scan` that the client routed to one partition.

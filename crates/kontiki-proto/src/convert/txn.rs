@@ -1,11 +1,26 @@
-//! Converts requests to validate a transaction's reads, and lists of transactions, to and from protobuf.
+//! Converts turns, requests to validate a transaction's reads, and lists of transactions, to and from protobuf.
+
+use std::time::Duration;
 
 use kontiki_types::command::Route;
-use kontiki_types::txn::{ReadRange, TxnStatus};
+use kontiki_types::txn::{ReadRange, TURNS_MAX, TurnRequest, TxnStatus};
 use kontiki_types::{KeyRange, PartitionId, Reject, Version, limits};
 
 use super::{Asked, Space, route_to};
 use crate::v1;
+
+/// Converts and checks the turn of a `BatchGet`.
+pub fn turn(turn: v1::Turn) -> Result<TurnRequest, Reject> {
+    let v1::Turn { transaction, run, age_us, contended, holds_others, ends } = turn;
+    limits::at_most("contended keys of one batch get", contended.len(), TURNS_MAX)?;
+    Ok(TurnRequest { transaction, run, age: Duration::from_micros(age_us), contended, holds_others, ends })
+}
+
+/// Converts a turn to protobuf.
+pub fn turn_to(turn: TurnRequest) -> v1::Turn {
+    let TurnRequest { transaction, run, age, contended, holds_others, ends } = turn;
+    v1::Turn { transaction, run, age_us: age.as_micros().try_into().unwrap_or(u64::MAX), contended, holds_others, ends }
+}
 
 /// Converts and checks a `Validate` request.
 pub fn read_ranges(request: v1::ValidateRequest) -> Result<Asked<Vec<ReadRange>>, Reject> {

@@ -171,6 +171,9 @@ pub struct BatchGetRequest {
     /// The read level. The default is linearizable.
     #[prost(message, optional, tag = "2")]
     pub level: ::core::option::Option<ReadLevel>,
+    /// For the transactions of smart clients only. Ignored without a `route`, by a node that does not lead, and by an older node.
+    #[prost(message, optional, tag = "3")]
+    pub turn: ::core::option::Option<Turn>,
     /// For smart clients only. If set, all keys must be in this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
@@ -181,6 +184,30 @@ pub struct BatchGetRequest {
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
+/// Makes a `BatchGet` wait until it is the transaction's turn on up to 16 busy keys. Turns only make conflicts rarer: a commit needs
+/// the same conditions with or without them. A turn ends when a conditional write changes its key, or after about 100 ms if others
+/// wait. A call that has waited for a second fails with RESOURCE_EXHAUSTED, and keeps its rank if it is repeated.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Turn {
+    /// A random number that all runs of the transaction share.
+    #[prost(fixed64, tag = "1")]
+    pub transaction: u64,
+    /// The number of its earlier runs. A turn lasts twice as long in each of the first three further runs.
+    #[prost(uint32, tag = "2")]
+    pub run: u32,
+    /// The time since its first run began, in microseconds. The oldest transaction goes first.
+    #[prost(uint64, tag = "3")]
+    pub age_us: u64,
+    /// The positions in `keys` of up to 16 keys on which an earlier run has had a conflict. These keys become busy.
+    #[prost(uint32, repeated, tag = "4")]
+    pub contended: ::prost::alloc::vec::Vec<u32>,
+    /// Whether the run may hold other turns while it waits, and so be part of a cycle.
+    #[prost(bool, tag = "5")]
+    pub holds_others: bool,
+    /// Ends the run's turns on the keys, and reads nothing.
+    #[prost(bool, tag = "6")]
+    pub ends: bool,
+}
 /// The response to `BatchGet`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchGetResponse {
@@ -190,6 +217,9 @@ pub struct BatchGetResponse {
     /// One result for each key, in request order.
     #[prost(message, repeated, tag = "2")]
     pub lookups: ::prost::alloc::vec::Vec<Lookup>,
+    /// The positions in `keys` of the keys whose turns the caller holds, if the request had a `turn`.
+    #[prost(uint32, repeated, tag = "3")]
+    pub turns: ::prost::alloc::vec::Vec<u32>,
 }
 /// The result for one key of a `BatchGet`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

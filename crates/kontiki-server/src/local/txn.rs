@@ -6,7 +6,7 @@ use std::time::Duration;
 use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
+use kontiki_types::txn::{Branch, Outcome, ReadRange, StepReply, Txn, TxnStep};
 use kontiki_types::{
     Bytes, CallError, Level, Op, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits,
 };
@@ -14,6 +14,7 @@ use kontiki_types::{
 use super::Local;
 use crate::cluster::namespaces::full;
 use crate::cluster::replicas::disk_space;
+use crate::state::turns::Ending;
 use crate::txn::coordinator;
 
 /// How long a `Prepare` waits for locks. That is long enough for many commits, but short enough that waiting transaction steps do
@@ -93,8 +94,15 @@ impl Local {
             let bytes = txn.size_bytes();
             let _admitted = self.this.admission.write(bytes)?;
             let _in_flight = self.this.meters.write(route.partition, &txn.write, bytes);
+            // A write without conditions is no transaction's commit.
+            let turns = self.this.transactions.turns();
+            let ending = if txn.write.conditions.is_empty() { Ending::default() } else { turns.ending_with(txn.ops()) };
+
             // Wait for locks for only half the timeout, so that a write that gives up is known not to be applied.
             let written = group.write_after(taken_write(&mut txn.write), txn.after, within / 2).await;
+            if written.is_ok() {
+                turns.note_written(ending);
+            }
             self.with_successors(&group, route, written).map(|reply| (Branch::Then, reply))
         } else {
             Box::pin(self.coordinate(&group, route, taken(txn), others, within)).await
@@ -225,7 +233,7 @@ impl Local {
         within: Duration,
     ) -> Result<StepReply, CallError> {
         self.authorize("Kv/Step", Need::Node)?;
-        if matches!(&step, TxnStep::Abort { txn } if self.this.transactions.preparing.lock().contains(txn)) {
+        if matches!(&step, TxnStep::Abort { txn } if self.this.transactions.is_preparing(txn)) {
             return Err(CallError::unavailable("the transaction is not abandoned: its coordinator is still sending its parts"));
         }
 
@@ -247,6 +255,21 @@ impl Local {
         {
             Box::pin(self.check_reached(&group, commit.vote.version, group.version_max())).await?;
         }
-        self.with_successors(&group, route, group.step(route.epoch, step, wait).await)
+
+        let turns = self.this.transactions.turns();
+        let ending = step.part().map(|part| turns.ending_with(part.ops())).unwrap_or_default();
+        let reply = group.step(route.epoch, step, wait).await;
+        if reply.as_ref().is_ok_and(has_written) {
+            turns.note_written(ending);
+        }
+        self.with_successors(&group, route, reply)
+    }
+}
+
+/// Returns whether a step has left rows, or write intents, for which the next read waits.
+fn has_written(reply: &StepReply) -> bool {
+    match reply {
+        StepReply::Voted(vote) => vote.version > Version::ZERO && vote.unmet.is_none(),
+        reply => matches!(reply, StepReply::Decided { outcome: Outcome::Applied(_), .. }),
     }
 }

@@ -19,7 +19,7 @@ use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQ
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
@@ -90,6 +90,7 @@ impl Endpoint for Handoff {
 
     inline! {
         fn read(route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply>;
+        fn read_in_turn(route: Route, level: ReadLevel, keys: Vec<Bytes>, turn: TurnRequest, timeout: Duration) -> Answer<(ReadReply, Vec<u32>)>;
         fn validate(route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>>;
         fn key_ttl(route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>>;
         fn lifetimes(route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes>;

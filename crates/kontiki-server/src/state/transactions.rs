@@ -1,24 +1,96 @@
-//! The state that a node's transaction coordinators share with its transaction resolver (`txn/resolver.rs`). None of it survives
-//! a restart, and none needs to.
+//! What does this node know of the transactions in progress? Its calls, its coordinators and its resolver (`txn/resolver.rs`) share
+//! this state. None of it survives a restart, and none needs to.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 
-use kontiki_types::PartitionId;
 use kontiki_types::txn::TxnId;
+use kontiki_types::{Bytes, PartitionId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::commit_queue::CommitQueue;
+use super::turns::Turns;
+
+/// When the resolver first saw each transaction's lock or commit decision on this node's replicas.
+pub(crate) type FirstSeen = BTreeMap<(PartitionId, TxnId), Instant>;
+
+/// The FIFO queue of the coordinators that have run into a lock, and have the same anchor.
+type RetryQueue = tokio::sync::Mutex<()>;
 
 /// The node's in-memory transaction state.
 #[derive(Default)]
 pub(crate) struct Transactions {
-    pub(crate) queue: CommitQueue,
-    /// Committed transactions that all participants have resolved. The resolver can delete their commit decisions.
-    pub(crate) resolved: Mutex<BTreeSet<TxnId>>,
-    /// Large transactions whose coordinators on this node are waiting for the participants' votes. Their locks may be old, but
-    /// are not abandoned.
-    pub(crate) preparing: Mutex<Vec<TxnId>>,
-    /// When the resolver first saw each transaction's lock or commit decision on this node's replicas.
-    pub(crate) seen: Mutex<BTreeMap<(PartitionId, TxnId), Instant>>,
+    turns: Turns,
+    queue: CommitQueue,
+    retry_queues: Mutex<BTreeMap<Bytes, Weak<RetryQueue>>>,
+    resolved: Mutex<BTreeSet<TxnId>>,
+    preparing: Mutex<Vec<TxnId>>,
+    first_seen: Mutex<Arc<FirstSeen>>,
+}
+
+/// Keeps the transaction resolvers from aborting an attempt, until this value is dropped.
+pub(crate) struct Preparing<'n>(&'n Transactions, TxnId);
+
+impl Drop for Preparing<'_> {
+    fn drop(&mut self) {
+        let mut preparing = self.0.preparing.lock();
+        if let Some(at) = preparing.iter().position(|id| *id == self.1) {
+            preparing.swap_remove(at);
+        }
+    }
+}
+
+impl Transactions {
+    /// The turns on busy keys.
+    pub(crate) fn turns(&self) -> &Turns {
+        &self.turns
+    }
+
+    /// The order of commits over a slow network.
+    pub(crate) fn queue(&self) -> &CommitQueue {
+        &self.queue
+    }
+
+    /// Returns the queue in which the commits with this anchor retry. With backoff alone they would keep aborting each other.
+    pub(crate) fn retry_queue(&self, anchor: &Bytes) -> Arc<RetryQueue> {
+        let mut queues = self.retry_queues.lock();
+        let queue = queues.get(anchor).and_then(Weak::upgrade).unwrap_or_default();
+        queues.insert(anchor.clone(), Arc::downgrade(&queue));
+        queue
+    }
+
+    /// Records that a coordinator is waiting for the votes on a large transaction. Its locks may be old, but are not abandoned.
+    pub(crate) fn begin_preparing(&self, txn: TxnId) -> Preparing<'_> {
+        self.preparing.lock().push(txn);
+        Preparing(self, txn)
+    }
+
+    pub(crate) fn is_preparing(&self, txn: &TxnId) -> bool {
+        self.preparing.lock().contains(txn)
+    }
+
+    /// Records that all participants have resolved a committed transaction, so that its commit decision can be deleted.
+    pub(crate) fn note_resolved(&self, txn: TxnId) {
+        self.resolved.lock().insert(txn);
+    }
+
+    /// Returns the transactions that were resolved since the last call.
+    pub(crate) fn take_resolved(&self) -> BTreeSet<TxnId> {
+        std::mem::take(&mut *self.resolved.lock())
+    }
+
+    pub(crate) fn first_seen(&self) -> Arc<FirstSeen> {
+        self.first_seen.lock().clone()
+    }
+
+    pub(crate) fn set_first_seen(&self, seen: FirstSeen) {
+        *self.first_seen.lock() = Arc::new(seen);
+    }
+
+    /// Forgets the busy keys and the retry queues that are no longer used.
+    pub(crate) fn sweep(&self) {
+        self.turns.sweep();
+        self.retry_queues.lock().retain(|_, queue| queue.strong_count() > 0);
+    }
 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_client::Contention;
 use kontiki_observe::{Blocker, TRACE_TARGET, blocked, inherit, waiting};
 use kontiki_storage::sessions::fingerprint_txn;
 use kontiki_types::report::Stage;
@@ -17,8 +16,8 @@ use kontiki_types::txn::{
 use kontiki_types::{
     Bytes, CallError, Condition, Descriptor, KeyRange, Level, Op, PartitionId, Reject, RequestId, Version, limits,
 };
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::steps::{LOCK_TIMEOUT, Steps};
 use crate::state::commit_queue::{CommitResult, Entered, Phase, QueuedCommit};
@@ -180,23 +179,11 @@ struct Ended {
     is_in_doubt: bool,
 }
 
-/// Keeps the transaction resolvers from aborting an attempt, until this value is dropped.
-struct Preparing<'n>(&'n ThisNode, TxnId);
-
-impl<'n> Preparing<'n> {
-    fn begin(this: &'n ThisNode, id: TxnId) -> Self {
-        this.transactions.preparing.lock().push(id);
-        Self(this, id)
-    }
-}
-
-impl Drop for Preparing<'_> {
-    fn drop(&mut self) {
-        let mut preparing = self.0.transactions.preparing.lock();
-        if let Some(at) = preparing.iter().position(|id| *id == self.1) {
-            preparing.swap_remove(at);
-        }
-    }
+/// The conflicts of one commit. Dropping this value lets the next commit in its retry queue run.
+#[derive(Default)]
+struct Retries {
+    conflicts: u32,
+    _head: Option<OwnedMutexGuard<()>>,
 }
 
 impl Coordinator {
@@ -224,7 +211,7 @@ impl Coordinator {
             let keys = self.txn.write.conditions.iter().map(Condition::span).collect();
             claim = this.replicas.get(self.home).map(|home| home.claim_keys(keys));
         }
-        let mut contention = Contention::default();
+        let mut retries = Retries::default();
         loop {
             let Ended { decision, outcome, ranges, error, is_in_doubt } = self.attempt().await?;
             let answer = match outcome {
@@ -254,14 +241,8 @@ impl Coordinator {
                         self.resolve(decision, &ranges).await;
                         if self.queued.is_some() {
                             self.wait_for_turn().await?;
-                        } else if let Ok(steps) = Steps::of(&this.replicas, &this.network, self.within) {
-                            contention
-                                .wait(
-                                    &steps.client,
-                                    self.anchor.clone(),
-                                    (self.within / 2).saturating_sub(self.started.elapsed()),
-                                )
-                                .await;
+                        } else {
+                            self.wait_to_retry(&mut retries).await;
                         }
                         claim = claim.or_else(|| Some(this.replicas.get(self.home)?.claim(self.txn.ops())));
                         self.id.attempt = attempt.saturating_add(1);
@@ -274,10 +255,22 @@ impl Coordinator {
             // The decision is durable, so the caller need not wait until the participants have released their locks.
             this.metrics.txn.commits.inc_by(answer.is_ok().into());
             self.phase.send_replace(Phase::Answered(answer));
-            drop((claim, contention));
+            drop((claim, retries));
             self.resolve(decision, &ranges).await;
             return Ok(());
         }
+    }
+
+    /// After the first conflict, waits to reach the head of the anchor's retry queue. After later ones, backs off.
+    async fn wait_to_retry(&self, retries: &mut Retries) {
+        let within = (self.within / 2).saturating_sub(self.started.elapsed());
+        if retries.conflicts == 0 {
+            let queue = self.this.transactions.retry_queue(&self.anchor);
+            *retries = Retries { conflicts: 0, _head: timeout(within, queue.lock_owned()).await.ok() };
+        } else if let Ok(client) = self.this.network.client(within) {
+            sleep(client.conflict_backoff(retries.conflicts).min(within)).await;
+        }
+        retries.conflicts += 1;
     }
 
     /// Takes a place in the queue if the network is slow. If another coordinator has one for the same request, returns its phase instead.
@@ -286,7 +279,7 @@ impl Coordinator {
             return None;
         }
 
-        let entered = self.this.transactions.queue.enter(QueuedCommit {
+        let entered = self.this.transactions.queue().enter(QueuedCommit {
             id: TxnId { attempt: 0, ..self.id },
             expected: self.expected.clone(),
             keys: self.txn.ops().map(Op::span).filter(|span| !self.home_range.contains_range(span)).collect(),
@@ -302,7 +295,7 @@ impl Coordinator {
 
     /// Waits for the conflicting commits that are ahead in the queue. The timeout begins afterwards.
     async fn wait_for_turn(&mut self) -> Result<(), CallError> {
-        let queue = &self.this.transactions.queue;
+        let queue = self.this.transactions.queue();
         let Some(queued) = self.queued.as_ref().filter(|queued| queue.blocker_of(queued).is_some()) else { return Ok(()) };
 
         self.phase.send_replace(Phase::Blocked(self.home));
@@ -434,7 +427,7 @@ impl Coordinator {
         // the locks time out.
         let left = || (self.within * 3 / 4).saturating_sub(self.started.elapsed());
         let is_large = self.txn.size_bytes() >= LARGE_BYTES_MIN;
-        let _preparing = is_large.then(|| Preparing::begin(&self.this, self.id));
+        let _preparing = is_large.then(|| self.this.transactions.begin_preparing(self.id));
         let prepare_timeout = if is_large { Duration::MAX } else { self.this.network.allow(LOCK_TIMEOUT, 2) };
         parts.sort_by_key(|(participant, _)| Some(participant.id) == self.contended);
         if (parts.len() == 1 || self.id.attempt > 0)
@@ -462,7 +455,7 @@ impl Coordinator {
         let within = self.this.network.allow(LOCK_TIMEOUT, 2);
         let Ok(steps) = Steps::of(&self.this.replicas, &self.this.network, within) else { return };
         if steps.resolve(self.id, decision, ranges).await.is_ok() && decision.is_some() {
-            self.this.transactions.resolved.lock().insert(self.id);
+            self.this.transactions.note_resolved(self.id);
         }
     }
 }

@@ -17,12 +17,13 @@ use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQ
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
     Reply, Retry, SessionId, Version, Write, WriteReply, pinned,
 };
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::describe::Request;
@@ -89,6 +90,36 @@ impl Endpoint for Faulty {
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         self.send(self.injector.begin_read(&read), read, move |inner, read| inner.read(route, level, read, timeout))
+    }
+
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        keys: Vec<Bytes>,
+        turn: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        if turn.ends {
+            return self.inner.read_in_turn(route, level, keys, turn, timeout);
+        }
+
+        // To the injector, this is a get like any other.
+        let held = Arc::new(Mutex::new(Vec::new()));
+        let granted = Arc::clone(&held);
+        let read = Read::Get { keys: keys.clone() };
+        let reply = self.send(self.injector.begin_read(&read), read, move |inner, _| {
+            let answer = inner.read_in_turn(route, level, keys, turn, timeout);
+            Box::pin(async move {
+                let (reply, positions) = answer.await?;
+                *granted.lock() = positions;
+                Ok(reply)
+            })
+        });
+        Box::pin(async move {
+            let reply = reply.await?;
+            Ok((reply, std::mem::take(&mut *held.lock())))
+        })
     }
 
     fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {

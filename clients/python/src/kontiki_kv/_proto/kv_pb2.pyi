@@ -122,26 +122,46 @@ class GetResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., row: _Optional[_Union[Row, _Mapping]] = ...) -> None: ...
 
 class BatchGetRequest(_message.Message):
-    __slots__ = ("keys", "level", "route", "namespace", "namespace_id")
+    __slots__ = ("keys", "level", "turn", "route", "namespace", "namespace_id")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    TURN_FIELD_NUMBER: _ClassVar[int]
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     level: ReadLevel
+    turn: Turn
     route: Route
     namespace: str
     namespace_id: int
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., turn: _Optional[_Union[Turn, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+
+class Turn(_message.Message):
+    __slots__ = ("transaction", "run", "age_us", "contended", "holds_others", "ends")
+    TRANSACTION_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    AGE_US_FIELD_NUMBER: _ClassVar[int]
+    CONTENDED_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_OTHERS_FIELD_NUMBER: _ClassVar[int]
+    ENDS_FIELD_NUMBER: _ClassVar[int]
+    transaction: int
+    run: int
+    age_us: int
+    contended: _containers.RepeatedScalarFieldContainer[int]
+    holds_others: bool
+    ends: bool
+    def __init__(self, transaction: _Optional[int] = ..., run: _Optional[int] = ..., age_us: _Optional[int] = ..., contended: _Optional[_Iterable[int]] = ..., holds_others: bool = ..., ends: bool = ...) -> None: ...
 
 class BatchGetResponse(_message.Message):
-    __slots__ = ("header", "lookups")
+    __slots__ = ("header", "lookups", "turns")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     LOOKUPS_FIELD_NUMBER: _ClassVar[int]
+    TURNS_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     lookups: _containers.RepeatedCompositeFieldContainer[Lookup]
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., lookups: _Optional[_Iterable[_Union[Lookup, _Mapping]]] = ...) -> None: ...
+    turns: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., lookups: _Optional[_Iterable[_Union[Lookup, _Mapping]]] = ..., turns: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Lookup(_message.Message):
     __slots__ = ("row", "clock")

@@ -4,17 +4,21 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_types::{Error, ErrorKind, Version};
-use tokio::time::timeout;
+use bytes::Bytes;
+use kontiki_types::{Error, ErrorKind, Version, key};
+use tokio::time::{sleep, timeout};
 
 use super::Transaction;
 use super::barrier::Barriers;
 use super::outside::Outside;
 use crate::client::Client;
-use crate::client::contention::Contention;
+use crate::client::keys::user;
+use crate::router::{Taking, Turns};
 
 /// The longest check of a closure's error. The closure may have given up because the cluster does not answer.
 const ERROR_CHECK_MAX: Duration = Duration::from_secs(1);
+/// A failed validation does not say which read has changed. Up to this many suspects are named, and get turns.
+const SUSPECTS_MAX: usize = 4;
 
 /// What a run passes on to the next.
 #[derive(Default)]
@@ -24,7 +28,6 @@ pub(super) struct Retries {
     is_writer: bool,
     /// Whether a confirmed follower serves the run's further reads.
     pub(super) trusts_followers: bool,
-    contention: Contention,
     pub(super) barriers: Barriers,
 }
 
@@ -32,7 +35,8 @@ impl Transaction {
     pub(super) async fn begin(client: &Client) -> Result<Self, Error> {
         let mut call = client.call();
         client.router().await_transactions(&mut call, None).await.map_err(|error| client.failed(error))?;
-        Ok(Self::new(client.clone(), call.part(), Outside::new(client), Retries::default()))
+        let turns = Turns::new(client.router().contender(call.left()), 0, Taking::Always);
+        Ok(Self::new(client.clone(), call.part(), Outside::new(client), turns, Retries::default()))
     }
 
     /// Commits or checks the run. If the closure's result or error stands, this breaks with the version of the commit, if any.
@@ -61,7 +65,8 @@ impl Transaction {
         } else {
             self.commit().await
         };
-        let Some(contended) = self.conflict.take() else { return ended.map(ControlFlow::Break) };
+        self.turns.end();
+        let Some(suspects) = self.conflict.take() else { return ended.map(ControlFlow::Break) };
         self.outside.note_conflict(run)?;
         let mut retries = std::mem::take(&mut self.retries);
         retries.conflicts += 1;
@@ -72,12 +77,14 @@ impl Transaction {
         // A call limits its timeout, which the client does not.
         let reserve = self.client.call().left() / 10;
         let left = self.call.left();
-        let needed = self.call.elapsed() + reserve;
+        let needed = self.call.elapsed().saturating_sub(self.turns.waited()) + reserve;
         if needed >= left {
             let message = format!(
-                "other writes changed what the transaction read, in each of {} runs within {:?}; read fewer keys, allow more \
+                "other writes changed what the transaction read, in each of {} runs within {:?}{}; read fewer keys, allow more \
                  time, do not call the client between two reads, or use a scan, which reads one version and never conflicts",
-                retries.conflicts, self.client.timeout
+                retries.conflicts,
+                self.client.timeout,
+                last_changed(&suspects)
             );
             let error_stands = is_own_error && !has_trusted_follower;
             return if error_stands { Ok(ControlFlow::Break(None)) } else { Err(Error::new(ErrorKind::Conflict, message)) };
@@ -89,24 +96,58 @@ impl Transaction {
             retries.barriers.note_conflict(self.read_set().cloned(), has_finished, left < reserve * 9);
         }
 
-        // A writer that pays a round trip for each read would lose to any busy key. Every second run still confirms each read, so
-        // that a closure ends that depends on a write which it has learned of elsewhere.
+        // Plain writes take no turns, so a writer that pays a round trip for each read would always lose to them. Every second run
+        // still confirms each read, so that a closure ends that depends on a write which it has learned of elsewhere.
         retries.is_writer = !is_reader || (retries.is_writer && !has_finished);
         let may_trust_followers = retries.is_writer && !has_outside_writes && !retries.barriers.is_due();
         retries.trusts_followers = may_trust_followers && !retries.trusts_followers;
 
-        if retries.barriers.is_due() {
-            retries.contention = Contention::default();
-        } else {
-            retries.contention.wait(&self.client, contended, (left - needed) / 2).await;
+        // After the first conflict, the turn paces the next run. A further one shows a rival that takes no turns.
+        if retries.conflicts > 1 && !retries.barriers.is_due() {
+            sleep(self.client.conflict_backoff(retries.conflicts - 1).min((left - needed) / 2)).await;
         }
 
-        *self = Self::new(self.client.clone(), self.call.part(), Arc::clone(&self.outside), retries);
+        let turns = self.next_turns(suspects, &retries, is_reader && has_finished);
+        *self = Self::new(self.client.clone(), self.call.part(), Arc::clone(&self.outside), turns, retries);
         Ok(ControlFlow::Continue(()))
+    }
+
+    /// Decides which turns the next run takes.
+    fn next_turns(&self, suspects: Vec<Bytes>, retries: &Retries, was_reader: bool) -> Arc<Turns> {
+        let mut contender = self.turns.contender.clone();
+        if suspects.len() <= SUSPECTS_MAX {
+            for key in suspects {
+                // One change of a key that many only read, such as a setting, is no reason for them to wait for each other.
+                if retries.conflicts > 1 || self.written.contains(&key) || self.scans.since(&key).is_some() {
+                    contender.note_conflict(key);
+                }
+            }
+        }
+
+        // A reader has barriers instead. A writer that has lost even with its turn is quickest if it stays at its follower.
+        let taking = if was_reader {
+            Taking::Never
+        } else if retries.trusts_followers && retries.conflicts > 1 {
+            Taking::AtLeaders
+        } else {
+            Taking::Always
+        };
+        Turns::new(contender, retries.conflicts, taking)
     }
 
     /// Looks briefly for a conflict that may have caused the closure's error. If the check fails, that error stands.
     async fn check_error(&mut self) {
         let _ = timeout(ERROR_CHECK_MAX.min(self.call.left() / 2), self.check_reads(true)).await;
+    }
+}
+
+/// Names the keys of the last conflict, as a clause of its message.
+fn last_changed(suspects: &[Bytes]) -> String {
+    let named: Vec<_> = suspects.iter().take(SUSPECTS_MAX).map(|key| format!("`{}`", key::display(&user(key)))).collect();
+    match suspects.len() {
+        0 => String::new(),
+        1 => format!(", last at {}", named[0]),
+        2..=SUSPECTS_MAX => format!(", last at one of {}", named.join(", ")),
+        count => format!(", last at one of {count} reads that begin with {}", named.join(", ")),
     }
 }

@@ -7,7 +7,6 @@ use kontiki_types::txn::ReadRange;
 use kontiki_types::{Error, ErrorKind, Row, Version};
 
 use super::Transaction;
-use crate::client::keys::user;
 
 /// With up to this many earlier reads, `fit` validates them all directly, instead of first checking whether the newly read ranges
 /// have changed.
@@ -58,7 +57,7 @@ impl Transaction {
             let mut behind: Vec<_> = reads.filter(|read| read.since < version).collect();
             let holds = self.client.router().validate(&mut behind, self.call.part()).await;
             if !holds.map_err(|error| self.client.failed(error))? {
-                self.conflict = behind.first().map(|read| user(&read.range.start));
+                self.conflict = Some(behind.iter().map(|read| read.range.start.clone()).collect());
             }
             self.oldest = behind.iter().map(|read| read.since).fold(version, Version::min);
         }

@@ -13,7 +13,9 @@ use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
-use kontiki_types::{Bytes, Error, NamespaceId, Op, OpResult, PartitionMap, ReadLevel, Reject, Token, Version, encoding, key};
+use kontiki_types::{
+    Bytes, Error, NamespaceId, Op, OpResult, PartitionMap, Read, ReadLevel, Reject, Token, Version, encoding, key,
+};
 use tonic::Status;
 
 use super::{KvService, client_failed, failed, route_of};
@@ -131,7 +133,16 @@ impl KvService {
             if request.route.is_some() {
                 let route = route_of(request.route)?;
                 let follower = self.follower_for(route, request.level.as_ref());
+                let turn = request.turn.take().map(convert::turn).transpose().map_err(failed)?;
                 let (level, read) = convert::read_of_batch_get(request).map_err(failed)?.body;
+                let read = match (turn, read) {
+                    (Some(turn), Read::Get { keys }) if follower.is_none() => {
+                        let (reply, turns) = self.local.read_in_turn(route, level, keys, turn, time).await.map_err(failed)?;
+                        let response = convert::batch_get_response(self.answerer(route), reply).map_err(failed)?;
+                        return Ok(v1::BatchGetResponse { turns, ..response });
+                    }
+                    (_, read) => read,
+                };
                 let reply = follower.as_ref().unwrap_or(&self.local).read(route, level, read, time).await.map_err(failed)?;
                 return convert::batch_get_response(self.answerer(route), reply).map_err(failed);
             }
@@ -139,7 +150,7 @@ impl KvService {
             let (client, _place) = self.forward(space, time)?;
             let seen = Box::pin(lookups(&client, space.id(), request.keys, level)).await.map_err(client_failed)?;
             let header = Some(header_with_token(self.local.this().node, &seen.token, seen.age_ms));
-            Ok(v1::BatchGetResponse { header, lookups: seen.value })
+            Ok(v1::BatchGetResponse { header, lookups: seen.value, turns: Vec::new() })
         })
         .await
     }

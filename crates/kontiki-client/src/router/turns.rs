@@ -1,0 +1,228 @@
+//! The client's side of turns. A get that goes to a leader asks for the turns on its busy keys. A follower cannot grant any, so the
+//! client remembers which keys were busy, and reads those at the leader.
+//!
+//! **Invariant:** a lost or late request about a turn only makes another transaction wait, or conflict.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kontiki_types::command::Route;
+use kontiki_types::txn::{TURNS_MAX, TurnRequest};
+use kontiki_types::{CallError, KeyRange, Read, ReadLevel, ReadReply, Retry};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{Router, Target};
+use crate::endpoint::{Answer, Endpoint};
+
+/// A key counts as busy for this long after its last turn.
+const BUSY_FOR: Duration = Duration::from_secs(2);
+/// The maximum number of busy keys that a client remembers.
+const KEYS_MAX: usize = 2048;
+/// The timeout of a request that ends turns. They are overdue by then.
+const END_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The keys on which this client's transactions have recently had turns, each with the time of the last.
+#[derive(Default)]
+pub(super) struct BusyKeys(Mutex<BTreeMap<Bytes, Instant>>);
+
+impl BusyKeys {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.0.lock().get(key).is_some_and(|at| at.elapsed() < BUSY_FOR)
+    }
+
+    /// Records the keys of a get, of which those at the positions `held` were busy.
+    fn learn(&self, keys: &[Bytes], held: &[u32]) {
+        let mut busy = self.0.lock();
+        for (at, key) in (0..).zip(keys) {
+            if !held.contains(&at) {
+                busy.remove(key);
+                continue;
+            }
+            if busy.len() >= KEYS_MAX {
+                busy.clear();
+            }
+            busy.insert(key.clone(), Instant::now());
+        }
+    }
+}
+
+/// What the runs of one transaction share.
+#[derive(Clone)]
+pub(crate) struct Contender {
+    id: u64,
+    began: Instant,
+    /// From this time on, a get no longer waits for a turn, so that the transaction has a chance without one.
+    waits_until: Instant,
+    /// The internal keys on which its runs have had conflicts. The start of a range stands for that range.
+    contended: BTreeSet<Bytes>,
+    busy: Arc<BusyKeys>,
+}
+
+impl Contender {
+    /// Records a conflict, so that the next runs take turns on its key.
+    pub(crate) fn note_conflict(&mut self, key: Bytes) {
+        if self.contended.len() < TURNS_MAX {
+            self.contended.insert(key);
+        }
+    }
+}
+
+/// Which gets of a run take turns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Taking {
+    Never,
+    /// Those that go to a leader anyway.
+    AtLeaders,
+    /// Also those of keys that are known to be busy, which therefore bypass followers.
+    Always,
+}
+
+/// The turns of one run. Dropping this value ends them.
+pub(crate) struct Turns {
+    pub(crate) contender: Contender,
+    run: u32,
+    taking: Taking,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    held: Vec<Held>,
+    /// The number of keys in the current read, which may have a get in each of several partitions.
+    batch_len: usize,
+    waited: Duration,
+}
+
+/// The turns that one get has taken.
+struct Held {
+    endpoint: Arc<dyn Endpoint>,
+    route: Route,
+    keys: Vec<Bytes>,
+}
+
+impl State {
+    fn holds(&self, key: &Bytes) -> bool {
+        self.held.iter().any(|held| held.keys.contains(key))
+    }
+}
+
+impl Router {
+    /// Begins a transaction with the given timeout.
+    pub(crate) fn contender(&self, timeout: Duration) -> Contender {
+        let began = Instant::now();
+        let id = self.pace.pick(usize::MAX) as u64;
+        Contender { id, began, waits_until: began + timeout * 3 / 4, contended: BTreeSet::new(), busy: Arc::clone(&self.busy) }
+    }
+
+    /// Returns whether a transaction of this client has recently had a turn on an internal key.
+    pub(crate) fn is_busy(&self, key: &[u8]) -> bool {
+        self.busy.contains(key)
+    }
+}
+
+impl Turns {
+    pub(crate) fn new(contender: Contender, run: u32, taking: Taking) -> Arc<Self> {
+        Arc::new(Self { contender, run, taking, state: Mutex::default() })
+    }
+
+    /// Returns whether a get of these keys goes to the leader, because one of them is known to be busy.
+    pub(crate) fn expects(&self, keys: &[Bytes]) -> bool {
+        let Contender { contended, busy, .. } = &self.contender;
+        self.taking == Taking::Always && keys.iter().any(|key| contended.contains(key) || busy.contains(key))
+    }
+
+    /// Returns the keys whose turns the run should take before it scans a range.
+    pub(crate) fn missing_for(&self, range: &KeyRange) -> Vec<Bytes> {
+        if self.taking != Taking::Always {
+            return Vec::new();
+        }
+
+        let Contender { contended, busy, .. } = &self.contender;
+        let start = Some(&range.start).filter(|start| busy.contains(start) && !contended.contains(*start));
+        let keys = contended.iter().filter(|key| range.contains(key)).chain(start);
+        let state = self.state.lock();
+        keys.filter(|key| !state.holds(key)).cloned().collect()
+    }
+
+    /// Announces a read of this many keys.
+    pub(crate) fn begin_batch(&self, len: usize) {
+        self.state.lock().batch_len = len;
+    }
+
+    /// Returns the time that the run has spent in gets that had to take turns.
+    pub(crate) fn waited(&self) -> Duration {
+        self.state.lock().waited
+    }
+
+    fn request(&self) -> TurnRequest {
+        TurnRequest { transaction: self.contender.id, run: self.run, age: self.contender.began.elapsed(), ..Default::default() }
+    }
+
+    /// Sends one attempt of a read.
+    pub(super) fn read(self: Arc<Self>, target: &Target, level: ReadLevel, read: Read, time: Duration) -> Answer<ReadReply> {
+        let since = Instant::now();
+        let route = target.route;
+        let keys = match read {
+            Read::Get { keys } if self.taking != Taking::Never && since < self.contender.waits_until => keys,
+            read => return target.endpoint.read(route, level, read, time),
+        };
+
+        let contended = (0..).zip(&keys).filter(|(_, key)| self.contender.contended.contains(*key));
+        let contended = contended.map(|(at, _)| at).take(TURNS_MAX).collect();
+        let holds_others = {
+            let state = self.state.lock();
+            !state.held.is_empty() || state.batch_len > keys.len()
+        };
+
+        let endpoint = Arc::clone(&target.endpoint);
+        let turn = TurnRequest { contended, holds_others, ..self.request() };
+        let answer = endpoint.read_in_turn(route, level, keys.clone(), turn, time);
+        Box::pin(async move {
+            let answer = answer.await;
+            let has_waited = match &answer {
+                Ok((_, held)) => !held.is_empty(),
+                Err(error) => matches!(error, CallError::Retry(Retry::Overloaded { .. })),
+            };
+
+            let mut state = self.state.lock();
+            if has_waited {
+                state.waited += since.elapsed();
+            }
+
+            let (reply, held) = answer?;
+            self.contender.busy.learn(&keys, &held);
+            let held = held.iter().filter_map(|at| keys.get(*at as usize));
+            let keys: Vec<_> = held.filter(|key| !state.holds(key)).cloned().collect();
+            if !keys.is_empty() {
+                state.held.push(Held { endpoint, route, keys });
+            }
+            Ok(reply)
+        })
+    }
+
+    /// Records the keys of an applied commit. Their leaders have ended the turns on them already.
+    pub(crate) fn note_written(&self, written: &[Bytes]) {
+        for held in &mut self.state.lock().held {
+            held.keys.retain(|key| !written.contains(key));
+        }
+    }
+
+    /// Ends the run's turns in the background.
+    pub(crate) fn end(&self) {
+        let held = std::mem::take(&mut self.state.lock().held);
+        for Held { endpoint, route, keys } in held.into_iter().filter(|held| !held.keys.is_empty()) {
+            let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+            let turn = TurnRequest { ends: true, ..self.request() };
+            runtime.spawn(async move { endpoint.read_in_turn(route, ReadLevel::Linearizable, keys, turn, END_TIMEOUT).await });
+        }
+    }
+}
+
+impl Drop for Turns {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
