@@ -36,7 +36,8 @@ implements!(Send + Sync + 'static: Election, Held, Lock, Queue, Registration, Re
 implements!(Send + Sync + 'static: Query<u64, String>, Table<u64, String>, TableMirror<u64, String>);
 implements!(Send + Sync + Unpin + 'static: PageStream, ScanStream, TableStream<String>, Watch);
 
-fn transactions(client: &Client, tx: &mut Transaction) {
+fn transactions(client: &Client, tx: &mut Transaction, borrowed: &str) {
+    spawn(client.transact(async |tx| tx.get(borrowed).await));
     spawn(client.update("key", Ok));
     spawn(client.transact(async |tx| tx.get("key").await));
     spawn(client.transact_with(async |tx| Ok::<_, Error>(tx.scan(ScanOptions::all()).await?.len())));

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 /// Reads a value that must exist.
 async fn value(client: &kontiki::Client, key: &str) -> Outcome<String> {
-    let row = client.get(key.to_owned()).await?.ok_or_else(|| format!("{key} is not there"))?;
+    let row = client.get(key).await?.ok_or_else(|| format!("{key} is not there"))?;
     Ok(String::from_utf8_lossy(&row.value).into_owned())
 }
 

@@ -28,12 +28,12 @@ impl Caller {
     }
 
     pub(super) async fn put(&self, (key, value): (Key, Bytes)) -> Outcome<()> {
-        self.client.put(key.to_vec(), value).await?;
+        self.client.put(key, value).await?;
         Ok(())
     }
 
     pub(super) async fn write(&self, rows: Vec<(Key, Bytes)>) -> Outcome<()> {
-        let batch = rows.into_iter().fold(WriteBatch::new(), |batch, (key, value)| batch.put(key.to_vec(), value));
+        let batch = rows.into_iter().fold(WriteBatch::new(), |batch, (key, value)| batch.put(key, value));
         self.client.write(batch).await?;
         Ok(())
     }
@@ -46,11 +46,11 @@ impl Caller {
     }
 
     pub(super) async fn get(&self, key: &Key) -> Outcome<u32> {
-        Ok(self.client.get(key.to_vec()).await?.is_some().into())
+        Ok(self.client.get(key).await?.is_some().into())
     }
 
     pub(super) async fn scan(&self, prefix: &[u8], limit: Option<u32>) -> Outcome<u32> {
-        let options = ScanOptions::prefix(prefix.to_vec());
+        let options = ScanOptions::prefix(prefix);
         match limit {
             Some(limit) => self.count(options.limit(limit.into())).await,
             None => self.count(options).await,
@@ -59,7 +59,7 @@ impl Caller {
 
     pub(super) async fn scan_from(&self, first: &Key, limit: u32) -> Outcome<u32> {
         let end = rows::keys_under(rows::ALL).end;
-        self.count(ScanOptions::range(first.to_vec(), end.to_vec()).limit(limit.into())).await
+        self.count(ScanOptions::range(first, end).limit(limit.into())).await
     }
 
     pub(super) async fn find(&self, team: u32) -> Outcome<u32> {

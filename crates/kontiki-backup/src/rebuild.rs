@@ -182,7 +182,7 @@ impl<'a> Rebuild<'a> {
         for split_key in split_keys {
             if let Some((namespace, user)) = key::split_internal(split_key)
                 && let Some(client) = targets.known(namespace)
-                && let Err(error) = client.split_at(Bytes::copy_from_slice(user)).await
+                && let Err(error) = client.split_at(user).await
                 // An earlier release may have accepted a split key that breaks appends. The data does not depend on it.
                 && error.kind() != ErrorKind::Invalid
             {
@@ -229,7 +229,7 @@ impl<'a> Rebuild<'a> {
                 continue;
             }
             let first = key::split_internal(&partition.range.start).map_or(&[][..], |(_, user)| user);
-            self.client.advance_clock(Bytes::copy_from_slice(first), above).await?;
+            self.client.advance_clock(first, above).await?;
         }
         sessions::refuse_up_to(&self.node, above).await
     }

@@ -7,7 +7,7 @@
 //!   watch lease
 //!   scan changes reads writes connect tokens
 //!     Client                                the shared state, the partition map
-//!   key tuple                               keys from borrowed data and from tuples
+//!   key tuple                               keys from tuples
 //! ```
 
 // The reference lists the methods of `Client` in the order of these modules. The blank lines keep rustfmt from sorting them.

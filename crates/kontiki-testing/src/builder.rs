@@ -114,8 +114,8 @@ impl Builder {
     }
 
     /// Sets explicit split keys instead of a number of partitions. `n` sorted keys give `n + 1` partitions.
-    pub fn boundaries(mut self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
-        self.boundaries = keys.into_iter().map(Into::into).collect();
+    pub fn boundaries(mut self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
+        self.boundaries = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
         self
     }
 

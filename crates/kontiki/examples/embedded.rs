@@ -16,7 +16,7 @@ impl Jobs {
     /// Submits a job. Returns `false` if a job of that name is already waiting.
     async fn submit(&self, name: &str, what: &str) -> Result<bool, Error> {
         let key = format!("open/{name}");
-        held(self.0.write(WriteBatch::new().if_absent(key.clone()).put(key, what.to_owned())).await)
+        held(self.0.write(WriteBatch::new().if_absent(&key).put(key, what.to_owned())).await)
     }
 
     /// Claims the first job that no other worker has claimed. The job moves from open to claimed atomically.
@@ -26,7 +26,7 @@ impl Jobs {
             let name = row.key_str()?["open/".len()..].to_owned();
             let what = row.value_str()?.to_owned();
             let claimed = format!("claimed/{name}");
-            let take = WriteBatch::new().if_version(row.key.clone(), row.version).delete(row.key).put(claimed, worker.to_owned());
+            let take = WriteBatch::new().if_version(&row.key, row.version).delete(row.key).put(claimed, worker.to_owned());
             if held(self.0.write(take).await)? {
                 return Ok(Some((name, what)));
             }
@@ -37,8 +37,7 @@ impl Jobs {
     /// Records the result of a job, if the job is still assigned to this worker.
     async fn finish(&self, worker: &str, name: &str, result: String) -> Result<bool, Error> {
         let claimed = format!("claimed/{name}");
-        let done =
-            WriteBatch::new().if_value(claimed.clone(), worker.to_owned()).delete(claimed).put(format!("done/{name}"), result);
+        let done = WriteBatch::new().if_value(&claimed, worker.to_owned()).delete(claimed).put(format!("done/{name}"), result);
         held(self.0.write(done).await)
     }
 }

@@ -43,7 +43,7 @@ async fn work(client: &Client, steps: &Queue, results: &Table<u64, Step>) -> Res
         let (batch, step) = match order.step {
             Step::Reserve if client.get(seat.clone()).await?.is_some() => (batch, Step::Cancelled),
             // If another order takes the seat first, the condition fails and this step runs again.
-            Step::Reserve => (batch.if_absent(seat.clone()).put(seat, order.id.to_string()), Step::Charge),
+            Step::Reserve => (batch.if_absent(&seat).put(seat, order.id.to_string()), Step::Charge),
             Step::Charge if charge(&order.card, job.number).await => (batch, Step::Confirmed),
             Step::Charge => (batch, Step::Release),
             Step::Release => (batch.delete(seat), Step::Cancelled),

@@ -38,7 +38,7 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | pass a borrowed key or value | [`copied`] |
+//! | pass a borrowed value | [`copied`] |
 //! | build ordered keys from tuples | [`Key`] |
 //! | read, decide and write atomically | [`Client::update`], [`Client::transact`], [`Transaction::also`] |
 //! | end a transaction with your own error | [`Error::other`], [`Error::downcast_ref`] |

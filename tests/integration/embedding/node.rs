@@ -50,7 +50,7 @@ async fn in_its_own_process() -> Result<(), Box<dyn std::error::Error>> {
     let dir = scratch.path().join("first");
     let name = String::from("anna");
     let node = Node::open(&dir).await?;
-    node.client().with_timeout(PATIENCE).put(copied(&name), copied(7_u64.to_be_bytes())).await?;
+    node.client().with_timeout(PATIENCE).put(&name, copied(7_u64.to_be_bytes())).await?;
     assert_eq!(listening()?, 0);
     assert_eq!(Node::open(&dir).await.unwrap_err().kind(), ErrorKind::Storage, "the directory is locked");
     assert!(node.metrics().contains("# TYPE kontiki_txn_commits_total counter"));

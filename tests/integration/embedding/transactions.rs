@@ -20,7 +20,7 @@ fn simulate<R: Future<Output = Outcome> + 'static>(test: fn(Client) -> R) {
     Cluster::builder().boundaries(["d", "g"]).run(move |cluster| async move { test(cluster.client().await?).await });
 }
 
-async fn value(client: &Client, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
+async fn value(client: &Client, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Error> {
     Ok(client.get(key).await?.map(|row| row.value))
 }
 

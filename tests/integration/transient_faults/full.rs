@@ -65,7 +65,7 @@ async fn a_disk_for_everything() {
     // Deletes may use the reserve, so they can fill the disk completely.
     for round in 0.. {
         let keys = value(round);
-        let deletes = keys.chunks(8192).fold(WriteBatch::new(), |batch, key| batch.delete(key.to_vec()));
+        let deletes = keys.chunks(8192).fold(WriteBatch::new(), |batch, key| batch.delete(key));
         if alone.client.write(deletes).await.is_err() {
             break;
         }

@@ -13,7 +13,7 @@ fn part(client: &Client, user: &str, value: &str) -> (Descriptor, Bytes, Part) {
 
 /// Runs the prepare phase, which locks the key `other`. Returns the commit request without sending it.
 pub async fn prepare(client: &Client, anchor: &str, other: &str, value: &str) -> Result<Commit, Error> {
-    let txn = TxnId { session: client.open_session(anchor.to_owned()).await?.value, sequence: 1, fingerprint: 0, attempt: 0 };
+    let txn = TxnId { session: client.open_session(anchor).await?.value, sequence: 1, fingerprint: 0, attempt: 0 };
     let (_, anchor, own) = part(client, anchor, value);
     let (participant, _, part) = part(client, other, value);
     match client.step(participant.route(), &TxnStep::Prepare { txn, anchor: anchor.clone(), part }, true).await? {

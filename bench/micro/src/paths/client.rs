@@ -101,20 +101,22 @@ impl Caller {
         Ok(caller)
     }
 
-    fn key(&mut self) -> Bytes {
+    fn next_turn(&mut self) -> usize {
         self.turn = (self.turn + 1) % self.keys.len();
-        self.keys[self.turn].clone()
+        self.turn
     }
 
     fn get(&mut self) -> Result<(), Failure> {
-        let key = self.key();
+        let turn = self.next_turn();
+        let key = &self.keys[turn][..];
         let row = self.runtime.block_on(self.client.get(key)).map_err(Failure::doing("a get"))?;
         black_box(row.ok_or_else(|| Failure::new("the key was not there"))?);
         Ok(())
     }
 
     fn put(&mut self) -> Result<(), Failure> {
-        let key = self.key();
+        let turn = self.next_turn();
+        let key = &self.keys[turn][..];
         let value = self.value.clone();
         black_box(self.runtime.block_on(self.client.put(key, value)).map_err(Failure::doing("a put"))?);
         Ok(())

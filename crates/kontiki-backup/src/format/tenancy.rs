@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use kontiki_types::access::{AuthorityId, Fingerprint, Grant, Mode, Right, Rules, User, UserKey, Users};
 use kontiki_types::logins::{Account, Logins, Password, Permission};
 use kontiki_types::namespace::{Namespace, Quotas};
@@ -146,7 +145,7 @@ impl From<&SavedRules> for Rules {
             authority: key.authority.map(|id| AuthorityId(id.0)),
         };
         let grant = |SavedGrant { right, namespace, prefix }: &SavedGrant| {
-            let grant = if prefix.is_empty() { right.everywhere() } else { right.on_prefix(Bytes::copy_from_slice(prefix)) };
+            let grant = if prefix.is_empty() { right.everywhere() } else { right.on_prefix(prefix) };
             namespace.map_or(grant.clone(), |id| grant.within(NamespaceId(id)))
         };
         let user =

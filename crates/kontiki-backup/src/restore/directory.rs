@@ -76,8 +76,8 @@ impl DirectoryRestore {
     }
 
     /// Uses these split keys instead of the old ones.
-    pub fn boundaries(self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
-        Self { partitioning: Some((1, keys.into_iter().map(Into::into).collect())), ..self }
+    pub fn boundaries(self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
+        Self { partitioning: Some((1, keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect())), ..self }
     }
 
     /// Sets the number of replicas per partition, once the cluster has enough nodes. The default is the old cluster's number.

@@ -86,7 +86,7 @@ async fn grants(client: &Client, namespace: Option<&str>, args: &GrantArgs, enco
     let prefixes: Vec<_> = args.prefix.iter().map(|prefix| encoding.decode("prefix", prefix)).collect::<Result<_, _>>()?;
     let mut grants = Vec::new();
     for right in args.rights.iter().flat_map(|rights| &rights.0) {
-        grants.extend(prefixes.iter().map(|prefix| right.on_prefix(prefix.clone())));
+        grants.extend(prefixes.iter().map(|prefix| right.on_prefix(prefix)));
         grants.extend(prefixes.is_empty().then(|| unprefixed(*right)));
     }
     let Some(name) = namespace else { return Ok(grants) };

@@ -8,7 +8,7 @@ use kontiki_types::lease::{LeaseId, Life, append_slot, appended_key};
 use kontiki_types::{Condition, Epoch, KeyRange, NamespaceId, Op, Reject, Version, Write, key};
 
 use super::bounds;
-use super::keys::user;
+use super::keys::{set_namespace, user};
 use super::lease::{Lease, ms};
 
 /// A lock or similar claim on which a write can be made conditional. It is represented by a key whose version stays the same for
@@ -31,7 +31,8 @@ pub trait Fence {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use = "a batch does nothing until it is given to Client::write"]
 pub struct WriteBatch {
-    /// The conditions and operations contain user keys. The client adds its namespace prefix when it sends them.
+    /// The conditions and operations contain internal keys of the namespace `default`, so that a key is copied only once. A client
+    /// of another namespace overwrites their prefix.
     pub(crate) conditions: Vec<Condition<Bytes>>,
     pub(crate) ops: Vec<Op<Bytes>>,
     /// The leases that the batch attaches keys to.
@@ -48,36 +49,36 @@ impl WriteBatch {
 
     /// Adds the condition that the key does not exist.
     #[doc(alias = "put_if_absent", alias = "create_if_not_exists")]
-    pub fn if_absent(self, key: impl Into<Bytes>) -> Self {
-        self.condition(Condition::Absent { key: key.into() })
+    pub fn if_absent(self, key: impl AsRef<[u8]>) -> Self {
+        self.condition(Condition::Absent { key: stored(key) })
     }
 
     /// Adds the condition that the key exists.
-    pub fn if_exists(self, key: impl Into<Bytes>) -> Self {
-        self.condition(Condition::Exists { key: key.into() })
+    pub fn if_exists(self, key: impl AsRef<[u8]>) -> Self {
+        self.condition(Condition::Exists { key: stored(key) })
     }
 
     /// Adds the condition that the key was last written at exactly this version, for compare-and-swap. `Version::ZERO`
     /// requires the key to be absent.
     #[doc(alias = "compare_and_swap", alias = "cas", alias = "compare_and_set")]
-    pub fn if_version(self, key: impl Into<Bytes>, version: Version) -> Self {
-        self.condition(Condition::VersionIs { key: key.into(), version })
+    pub fn if_version(self, key: impl AsRef<[u8]>, version: Version) -> Self {
+        self.condition(Condition::VersionIs { key: stored(key), version })
     }
 
     /// Adds the condition that the key has exactly this value.
     #[doc(alias = "compare_and_swap", alias = "cas", alias = "compare_and_set")]
-    pub fn if_value(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        self.condition(Condition::ValueIs { key: key.into(), value: value.into() })
+    pub fn if_value(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.condition(Condition::ValueIs { key: stored(key), value: value.into() })
     }
 
     /// Adds the condition that the key's version is higher than `version`. An absent key has `Version::ZERO`.
-    pub fn if_version_above(self, key: impl Into<Bytes>, version: Version) -> Self {
-        self.condition(Condition::VersionAbove { key: key.into(), version })
+    pub fn if_version_above(self, key: impl AsRef<[u8]>, version: Version) -> Self {
+        self.condition(Condition::VersionAbove { key: stored(key), version })
     }
 
     /// Adds the condition that the key's version is lower than `version`. An absent key has `Version::ZERO`.
-    pub fn if_version_below(self, key: impl Into<Bytes>, version: Version) -> Self {
-        self.condition(Condition::VersionBelow { key: key.into(), version })
+    pub fn if_version_below(self, key: impl AsRef<[u8]>, version: Version) -> Self {
+        self.condition(Condition::VersionBelow { key: stored(key), version })
     }
 
     /// Adds the condition that no key in `[start, end)` was written or deleted after `since`, the version of the scan that
@@ -85,15 +86,16 @@ impl WriteBatch {
     ///
     /// The ranges of one write may contain at most `limits::CONDITION_KEYS_MAX` keys in each partition.
     #[doc(alias = "read_conflict_range")]
-    pub fn if_unchanged(self, start: impl Into<Bytes>, end: impl Into<Bytes>, since: Version) -> Self {
-        self.condition(Condition::Unchanged { start: start.into(), end: end.into(), since })
+    pub fn if_unchanged(self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>, since: Version) -> Self {
+        let KeyRange { start, end } = KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_ref(), end.as_ref());
+        self.condition(Condition::Unchanged { start, end, since })
     }
 
     /// Creates a write that changes no key, and only advances the clock of the partition that contains `start`. Its single
     /// condition always holds.
     #[doc(hidden)]
     pub fn moving_clock_at(start: &[u8]) -> Self {
-        Self::new().if_version_below(Bytes::copy_from_slice(if start.is_empty() { &[0] } else { start }), Version::MAX)
+        Self::new().if_version_below(if start.is_empty() { &[0][..] } else { start }, Version::MAX)
     }
 
     /// Adds the condition that a lock, or another fence, is still held.
@@ -106,14 +108,14 @@ impl WriteBatch {
     /// Sets a key with a TTL. The key expires no sooner than `ttl` after the write was sent. Overwriting the key replaces
     /// its expiry.
     #[doc(alias = "ttl", alias = "expiry", alias = "put_with_ttl")]
-    pub fn put_for(self, ttl: Duration, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        self.op(Op::PutFor { key: key.into(), value: value.into(), life: Box::new(Life::Ms(ms(ttl))) })
+    pub fn put_for(self, ttl: Duration, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.op(Op::PutFor { key: stored(key), value: value.into(), life: Box::new(Life::Ms(ms(ttl))) })
     }
 
     /// Gives a key a new TTL, as [`Client::touch`](crate::Client::touch) does. An absent key stays absent; add
     /// [`WriteBatch::if_exists`] to learn of that.
-    pub fn touch(self, key: impl Into<Bytes>, ttl: Duration) -> Self {
-        self.op(Op::Touch { key: key.into(), ttl_ms: ms(ttl) })
+    pub fn touch(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
+        self.op(Op::Touch { key: stored(key), ttl_ms: ms(ttl) })
     }
 
     /// Sets a key and attaches it to a lease. The key is deleted when the lease expires or is revoked, unless it has been
@@ -121,8 +123,8 @@ impl WriteBatch {
     ///
     /// The write fails with `ErrorKind::LeaseEnded` if the lease has already expired or been revoked.
     #[doc(alias = "with_lease", alias = "attach")]
-    pub fn put_with(self, lease: &Lease, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        self.using(lease).op(Op::PutFor { key: key.into(), value: value.into(), life: life_of(lease) })
+    pub fn put_with(self, lease: &Lease, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.using(lease).op(Op::PutFor { key: stored(key), value: value.into(), life: life_of(lease) })
     }
 
     /// Creates a new key that sorts after all keys previously appended to this prefix. [`WriteBatch::appended`] returns
@@ -131,18 +133,22 @@ impl WriteBatch {
     /// Do not store other binary keys under the prefix. A range delete in the same batch does not see the new key.
     #[doc(alias = "versionstamp", alias = "sequential_key")]
     pub fn append(self, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.op(Op::Append { slot: append_slot(prefix.as_ref()), value: value.into(), life: None })
+        self.op(Op::Append { slot: stored(append_slot(prefix.as_ref())), value: value.into(), life: None })
     }
 
     /// Like [`WriteBatch::append`], but the new key has a TTL, as after [`WriteBatch::put_for`].
     pub fn append_for(self, ttl: Duration, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         let life = Some(Box::new(Life::Ms(ms(ttl))));
-        self.op(Op::Append { slot: append_slot(prefix.as_ref()), value: value.into(), life })
+        self.op(Op::Append { slot: stored(append_slot(prefix.as_ref())), value: value.into(), life })
     }
 
     /// Like [`WriteBatch::append`], but attaches the new key to a lease.
     pub fn append_with(self, lease: &Lease, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.using(lease).op(Op::Append { slot: append_slot(prefix.as_ref()), value: value.into(), life: Some(life_of(lease)) })
+        self.using(lease).op(Op::Append {
+            slot: stored(append_slot(prefix.as_ref())),
+            value: value.into(),
+            life: Some(life_of(lease)),
+        })
     }
 
     /// Returns the key that an append created. `version` is the version of the write, and `index` is the position of the
@@ -168,16 +174,16 @@ impl WriteBatch {
     }
 
     pub(super) fn grant(self, lease: &Lease, ttl_ms: u64) -> Self {
-        self.op(Op::Grant { lease: lease.id(), at: lease.at(), ttl_ms })
+        self.op(Op::Grant { lease: lease.id(), at: stored(lease.at()), ttl_ms })
     }
 
-    pub(super) fn end(self, lease: LeaseId, at: Bytes) -> Self {
-        self.op(Op::End { lease, at })
+    pub(super) fn end(self, lease: LeaseId, at: &[u8]) -> Self {
+        self.op(Op::End { lease, at: stored(at) })
     }
 
     /// Sets a key.
-    pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        self.op(Op::Put { key: key.into(), value: value.into() })
+    pub fn put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.op(Op::Put { key: stored(key), value: value.into() })
     }
 
     /// Sets a key, and keeps its remaining TTL or its lease. Needs cluster level 12.
@@ -185,21 +191,21 @@ impl WriteBatch {
     /// From cluster level 18, the whole write fails with `ErrorKind::ConditionFailed` if the key is absent, even if the write has an
     /// else branch. An expired key therefore never comes back as a permanent one.
     #[doc(alias = "ignore_lease", alias = "keep_ttl")]
-    pub fn put_keeping_ttl(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        self.op(Op::PutKeepingTtl { key: key.into(), value: value.into() })
+    pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.op(Op::PutKeepingTtl { key: stored(key), value: value.into() })
     }
 
     /// Adds to a counter, as [`Client::add`](crate::Client::add) does. To get the new value, call
     /// [`OpResult::number`](kontiki_types::OpResult::number) on this operation's result. If the increment is rejected, the whole
     /// write fails, even if it has an else branch (see `Client::write_or_else`).
     #[doc(alias = "increment", alias = "atomic_add")]
-    pub fn add(self, key: impl Into<Bytes>, increment: impl Into<Increment>) -> Self {
-        self.op(Op::Add { key: key.into(), increment: Box::new(increment.into()) })
+    pub fn add(self, key: impl AsRef<[u8]>, increment: impl Into<Increment>) -> Self {
+        self.op(Op::Add { key: stored(key), increment: Box::new(increment.into()) })
     }
 
     /// Deletes a key.
-    pub fn delete(self, key: impl Into<Bytes>) -> Self {
-        self.op(Op::Delete { key: key.into() })
+    pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
+        self.op(Op::Delete { key: stored(key) })
     }
 
     /// Deletes the keys in `[start, end)`.
@@ -207,18 +213,18 @@ impl WriteBatch {
     /// The whole write fails with `ErrorKind::Invalid` if a bound is empty, or if the range has more than
     /// `limits::DELETE_RANGE_KEYS_MAX` keys in a partition. `Client::delete_range` handles ranges of any size.
     #[doc(alias = "clear_range")]
-    pub fn delete_range(self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        self.delete_keys(bounds::range(start.into(), end.into()))
+    pub fn delete_range(self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
+        self.delete_keys(bounds::range(start.as_ref(), end.as_ref()))
     }
 
     /// Like [`WriteBatch::delete_range`], for the keys that start with a prefix, which must not be empty.
-    pub fn delete_prefix(self, prefix: impl Into<Bytes>) -> Self {
-        self.delete_keys(bounds::prefix(prefix.into()))
+    pub fn delete_prefix(self, prefix: impl AsRef<[u8]>) -> Self {
+        self.delete_keys(bounds::prefix(prefix.as_ref()))
     }
 
     /// Like [`WriteBatch::delete_range`], for `start` and all later keys. `start` must not be empty.
-    pub fn delete_from(self, start: impl Into<Bytes>) -> Self {
-        self.delete_keys(bounds::from(start.into()))
+    pub fn delete_from(self, start: impl AsRef<[u8]>) -> Self {
+        self.delete_keys(bounds::from(start.as_ref()))
     }
 
     /// Returns the number of operations, not counting conditions.
@@ -238,7 +244,10 @@ impl WriteBatch {
 
     fn delete_keys(self, range: Result<KeyRange, &'static str>) -> Self {
         match range {
-            Ok(KeyRange { start, end }) => self.op(Op::DeleteRange { start, end }),
+            Ok(range) => {
+                let KeyRange { start, end } = KeyRange::in_namespace(NamespaceId::DEFAULT, &range.start, &range.end);
+                self.op(Op::DeleteRange { start, end })
+            }
             Err(why) => Self { mistake: self.mistake.or(Some(why)), ..self },
         }
     }
@@ -255,56 +264,64 @@ impl WriteBatch {
 
     /// Converts the batch to a write with the internal keys of `namespace`.
     pub(super) fn into_write(mut self, namespace: NamespaceId) -> Write<Bytes> {
-        let range = |start: &Bytes, end: &Bytes| KeyRange::in_namespace(namespace, start, end);
-        self.convert(|user| key::internal(namespace, user), range);
+        if namespace != NamespaceId::DEFAULT {
+            self.move_to(namespace);
+        }
         Write { epoch: Epoch::default(), request: None, conditions: self.conditions, ops: self.ops }
     }
 
-    /// Maps every key and range in the batch.
-    fn convert(&mut self, key: impl Fn(&Bytes) -> Bytes, range: impl Fn(&Bytes, &Bytes) -> KeyRange) {
+    /// Gives every key and range in the batch the prefix of `namespace`.
+    fn move_to(&mut self, namespace: NamespaceId) {
+        let range = |start: &Bytes, end: &Bytes| KeyRange::in_namespace(namespace, &user(start), &user(end));
         for condition in &mut self.conditions {
             match condition {
-                Condition::Exists { key: old }
-                | Condition::Absent { key: old }
-                | Condition::VersionIs { key: old, .. }
-                | Condition::VersionAbove { key: old, .. }
-                | Condition::VersionBelow { key: old, .. }
-                | Condition::ValueIs { key: old, .. } => *old = key(old),
+                Condition::Exists { key }
+                | Condition::Absent { key }
+                | Condition::VersionIs { key, .. }
+                | Condition::VersionAbove { key, .. }
+                | Condition::VersionBelow { key, .. }
+                | Condition::ValueIs { key, .. } => set_namespace(key, namespace),
                 Condition::Unchanged { start, end, .. } => KeyRange { start: *start, end: *end } = range(start, end),
             }
         }
 
         for op in &mut self.ops {
             match op {
-                Op::Put { key: old, .. }
-                | Op::Delete { key: old }
-                | Op::PutFor { key: old, .. }
-                | Op::Touch { key: old, .. }
-                | Op::Add { key: old, .. }
-                | Op::PutKeepingTtl { key: old, .. }
-                | Op::Append { slot: old, .. }
-                | Op::Grant { at: old, .. }
-                | Op::End { at: old, .. } => *old = key(old),
+                Op::Put { key, .. }
+                | Op::Delete { key }
+                | Op::PutFor { key, .. }
+                | Op::Touch { key, .. }
+                | Op::Add { key, .. }
+                | Op::PutKeepingTtl { key, .. }
+                | Op::Append { slot: key, .. }
+                | Op::Grant { at: key, .. }
+                | Op::End { at: key, .. } => set_namespace(key, namespace),
                 Op::DeleteRange { start, end } => KeyRange { start: *start, end: *end } = range(start, end),
             }
 
-            if let Op::PutFor { life, .. } | Op::Append { life: Some(life), .. } = op {
-                **life = life.map(&key);
+            if let Op::PutFor { life, .. } | Op::Append { life: Some(life), .. } = op
+                && let Life::Lease { at, .. } = &mut **life
+            {
+                set_namespace(at, namespace);
             }
         }
     }
 }
 
+/// Copies a user key into the form in which a batch holds it.
+fn stored(user: impl AsRef<[u8]>) -> Bytes {
+    key::internal(NamespaceId::DEFAULT, user.as_ref())
+}
+
 fn life_of(lease: &Lease) -> Box<Life<Bytes>> {
-    Box::new(Life::Lease { lease: lease.id(), at: lease.at() })
+    Box::new(Life::Lease { lease: lease.id(), at: stored(lease.at()) })
 }
 
 impl From<Write<Bytes>> for WriteBatch {
-    /// Converts a write with internal keys, as decoded by the gRPC services, to a batch with user keys. The write's namespace,
-    /// epoch and request id are dropped.
+    /// Converts a write with internal keys to a batch. The write's namespace, epoch and request id are dropped.
     fn from(write: Write<Bytes>) -> Self {
         let mut batch = Self { conditions: write.conditions, ops: write.ops, leases: Vec::new(), mistake: None };
-        batch.convert(user, |start, end| KeyRange::new(user(start), user(end)));
+        batch.move_to(NamespaceId::DEFAULT);
         batch
     }
 }
@@ -315,7 +332,8 @@ mod tests {
 
     #[test]
     fn keys_get_a_namespace_and_lose_it_again() {
-        let batch = WriteBatch::new().if_absent("a").if_value("b", "1").put("c", "2").delete("d").delete_from("e");
+        let batch = WriteBatch::new().if_absent("a").if_value("b", "1").if_unchanged("", "", Version::ZERO);
+        let batch = batch.put("c", "2").append("c/", "3").delete("d").delete_from("e");
         let write = batch.clone().into_write(NamespaceId(7));
         let namespace = KeyRange::namespace(NamespaceId(7));
         assert!(write.conditions.iter().all(|condition| namespace.contains(condition.key())), "{write:?}");

@@ -17,6 +17,7 @@ use kontiki_types::read::{Change, Changes, ReadData};
 use kontiki_types::{CallError, Error, KeyRange, ReadLevel, Reject, Token, Version, limits};
 
 use super::Client;
+use super::key::copied;
 use super::keys::user;
 use crate::router::Failure;
 
@@ -44,9 +45,9 @@ impl ChangesOptions {
     }
 
     /// Selects only changes to keys in `[start, end)`. An empty `end` means no upper bound.
-    pub fn range(mut self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        self.start = start.into();
-        self.end = end.into();
+    pub fn range(mut self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
+        self.start = copied(start);
+        self.end = copied(end);
         self
     }
 

@@ -1,4 +1,4 @@
-//! Builds keys from borrowed data and from tuples, for the methods that take `impl Into<Bytes>`.
+//! Builds keys from tuples, and values from borrowed data.
 
 use std::fmt;
 
@@ -8,12 +8,12 @@ use kontiki_types::{Error, ErrorKind};
 
 use super::tuple::{DecodeKey, ESCAPE, EncodeKey};
 
-/// Copies borrowed data, so that it can be passed as a key or a value. Literals, `String` and `Vec<u8>` need no copy.
+/// Copies borrowed data, so that it can be passed as a value. Literals, `String` and `Vec<u8>` need no copy.
 ///
 /// ```
 /// # use kontiki_client::{Client, Error, copied};
 /// # async fn store(client: &Client, name: &str, score: u64) -> Result<(), Error> {
-/// client.put(copied(name), copied(score.to_be_bytes())).await?;
+/// client.put(name, copied(score.to_be_bytes())).await?;
 /// # Ok(()) }
 /// ```
 pub fn copied(data: impl AsRef<[u8]>) -> Bytes {

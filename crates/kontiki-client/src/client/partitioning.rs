@@ -1,6 +1,5 @@
 //! Manual splits and merges of partitions, and the settings and statistics that drive automatic splits and merges.
 
-use bytes::Bytes;
 use futures::future::join_all;
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
@@ -15,8 +14,8 @@ impl Client {
     /// `limits::SPLIT_KEY_BYTES_MAX` bytes long. A key among the future entries of a lock or a queue is refused as `Invalid`.
     ///
     /// Automatic merges never remove this boundary. Reads and writes continue during the split, and the call is idempotent.
-    pub async fn split_at(&self, key: impl Into<Bytes>) -> Result<Reshaped, Error> {
-        let key = internal(self.namespace, &key.into())?;
+    pub async fn split_at(&self, key: impl AsRef<[u8]>) -> Result<Reshaped, Error> {
+        let key = internal(self.namespace, key.as_ref())?;
         limits::check_split_key(&key)?;
         self.router().reshape(Bound::Add, key, self.call()).await.map_err(|error| self.failed(error))
     }
@@ -25,8 +24,8 @@ impl Client {
     ///
     /// If the two partitions are on different nodes, the right-hand partition is moved first. Allow for that in the
     /// timeout, or repeat the call.
-    pub async fn merge_at(&self, key: impl Into<Bytes>) -> Result<Reshaped, Error> {
-        let key = internal(self.namespace, &key.into())?;
+    pub async fn merge_at(&self, key: impl AsRef<[u8]>) -> Result<Reshaped, Error> {
+        let key = internal(self.namespace, key.as_ref())?;
         self.router().reshape(Bound::Remove, key, self.call()).await.map_err(|error| self.failed(error))
     }
 

@@ -178,8 +178,8 @@ impl NodeBuilder {
     }
 
     /// Explicit split keys for a new cluster, as an alternative to `partitions`.
-    pub fn boundaries(mut self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
-        self.options.boundaries = keys.into_iter().map(Into::into).collect();
+    pub fn boundaries(mut self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
+        self.options.boundaries = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
         self
     }
 

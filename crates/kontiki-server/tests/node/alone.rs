@@ -33,7 +33,7 @@ async fn serves_at_once_stops_quickly_and_remembers_everything() {
     let client = node.client();
     // One key in each partition, so that the scan crosses all of them.
     for key in ["\u{1}a", "Zebra", "\u{7fff}b"] {
-        client.put(key.to_owned(), "1").await.expect("put");
+        client.put(key, "1").await.expect("put");
     }
     client.put("Zebra", "2").await.expect("put");
     let row = client.get("Zebra").await.expect("got").expect("there");

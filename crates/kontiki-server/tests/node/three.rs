@@ -44,7 +44,7 @@ async fn any_node_takes_any_call_and_knows_the_others() {
     for (at, node) in nodes.iter().enumerate() {
         for number in 0..20_u8 {
             let key = [number * 12, at as u8 + 1];
-            node.client().put(key.to_vec(), vec![number]).await.expect("put");
+            node.client().put(key, vec![number]).await.expect("put");
         }
     }
     for node in &nodes {

@@ -50,8 +50,8 @@ impl Right {
 
     /// Returns a grant of this right on the keys that start with `prefix` in the namespace `default`. Use [`Grant::within`] to
     /// select another namespace.
-    pub fn on_prefix(self, prefix: impl Into<Bytes>) -> Grant {
-        let prefix = prefix.into();
+    pub fn on_prefix(self, prefix: impl AsRef<[u8]>) -> Grant {
+        let prefix = Bytes::copy_from_slice(prefix.as_ref());
         // An empty prefix, for example from an unset variable, must not grant a whole namespace. It is therefore mapped to the
         // system namespace, where every grant is rejected.
         let namespace = if prefix.is_empty() { NamespaceId::SYSTEM } else { NamespaceId::DEFAULT };

@@ -116,7 +116,7 @@ async fn accepts_removed(node: &Remote) -> Option<(NodeId, NodeId)> {
 }
 
 async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)], prefix: &str, dice: &mut Dice) {
-    let grants = vec![Right::Read.on_prefix(prefix.to_owned())];
+    let grants = vec![Right::Read.on_prefix(prefix)];
     let Ok(granted) = root.grant("guest", grants.clone()).await else { return };
     let is_calm = !shared.is(Phase::Working);
 

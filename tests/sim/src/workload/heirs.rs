@@ -82,8 +82,8 @@ fn has_moved(key: &str, before: &PartitionMap, now: &PartitionMap) -> bool {
 
 async fn move_clock(shared: &Shared, stale: &Client, informed: &Client, key: &str) -> Result<(), Error> {
     let to = Version::from_ms(Wall::default().now_ms() + AHEAD_MS);
-    stale.advance_clock(key.to_owned(), to).await?;
-    let clock = informed.clock(key.to_owned(), ReadLevel::Linearizable).await?.value;
+    stale.advance_clock(key, to).await?;
+    let clock = informed.clock(key, ReadLevel::Linearizable).await?.value;
     if clock < to {
         shared.violated(format!("the clock of {key} was moved to {to}, and stands at {clock}"));
     }
@@ -92,7 +92,7 @@ async fn move_clock(shared: &Shared, stale: &Client, informed: &Client, key: &st
 
 impl Once {
     fn batch(key: &str) -> WriteBatch {
-        WriteBatch::new().if_absent(key.to_owned()).put(key.to_owned(), "once")
+        WriteBatch::new().if_absent(key).put(key, "once")
     }
 
     async fn write(client: &Client, key: String) -> Option<Self> {

@@ -21,7 +21,7 @@ pub(super) async fn split(shared: &Shared, client: &Client, at: &str) -> Result<
     }
     let bound = key::internal(NamespaceId::DEFAULT, at.as_bytes());
     shared.asked.lock().splits.insert(bound.clone());
-    let split = client.with_timeout(ANSWER_WITHIN).split_at(at.to_owned()).await?;
+    let split = client.with_timeout(ANSWER_WITHIN).split_at(at).await?;
     if !matches!(&split.partitions[..], [left, right] if left.range.end == bound && right.range.start == bound) {
         shared.violated(format!("a split at {at} is answered with {}", outcome(&split)));
     }

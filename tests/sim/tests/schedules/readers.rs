@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::scene::{SECOND, play, play_at};
 
-async fn read(tx: &mut Transaction, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
+async fn read(tx: &mut Transaction, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Error> {
     Ok(tx.get(key).await?.map(|row| row.value))
 }
 

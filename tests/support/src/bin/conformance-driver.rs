@@ -163,11 +163,11 @@ async fn connect(dial: Proxied, timeout: Duration, tls: Option<Tls>) -> Result<C
 async fn transfer(client: &Client, source: &str, target: &str, amount: i64) -> Result<bool, Failure> {
     let balance = |row: Option<Row>| row.map_or(Ok(0), |row| text(&row.value).parse::<i64>());
     let moved = client.transact_with(async |tx| -> Result<bool, Failure> {
-        let from = balance(tx.get(source.to_owned()).await?)?;
-        let to = balance(tx.get(target.to_owned()).await?)?;
+        let from = balance(tx.get(source).await?)?;
+        let to = balance(tx.get(target).await?)?;
         if from >= amount {
-            tx.put(source.to_owned(), (from - amount).to_string());
-            tx.put(target.to_owned(), (to + amount).to_string());
+            tx.put(source, (from - amount).to_string());
+            tx.put(target, (to + amount).to_string());
         }
         Ok(from >= amount)
     });

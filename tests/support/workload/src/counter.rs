@@ -76,7 +76,7 @@ pub async fn count(caller: &impl Caller, key: &str) -> bool {
 }
 
 async fn read(caller: &impl Caller, key: &str) -> Result<(u64, Version), Error> {
-    let Some(row) = caller.client().get(key.to_owned()).await? else { return Ok((0, Version::ZERO)) };
+    let Some(row) = caller.client().get(key).await? else { return Ok((0, Version::ZERO)) };
     let text = String::from_utf8_lossy(&row.value).into_owned();
     let number = text.parse().unwrap_or_else(|_| {
         caller.violated(format!("the counter {key} holds `{text}`, which no caller wrote"));
@@ -86,7 +86,7 @@ async fn read(caller: &impl Caller, key: &str) -> Result<(u64, Version), Error> 
 }
 
 fn set(key: &str, number: u64, version: Version) -> WriteBatch {
-    WriteBatch::new().if_version(key.to_owned(), version).put(key.to_owned(), number.to_string())
+    WriteBatch::new().if_version(key, version).put(key, number.to_string())
 }
 
 async fn increment(caller: &impl Caller, key: &str, adds: bool) -> bool {
@@ -98,7 +98,7 @@ async fn increment(caller: &impl Caller, key: &str, adds: bool) -> bool {
 }
 
 async fn add(caller: &impl Caller, key: &str) -> Outcome {
-    let wrong = match caller.client().write(WriteBatch::new().add(key.to_owned(), 1_i64)).await {
+    let wrong = match caller.client().write(WriteBatch::new().add(key, 1_i64)).await {
         Ok(reply) => match reply.results.first().and_then(OpResult::number).map(u64::try_from) {
             Some(Ok(number)) => return Outcome::Ok { reply: Reply::Number(number), version: Some(reply.version.0) },
             _ => format!("an add to the counter {key} returned {:?}", reply.results),

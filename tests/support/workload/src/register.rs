@@ -62,7 +62,7 @@ pub async fn get(caller: &impl Caller, key: &str, level: ReadLevel, session: Opt
         operation.session = session;
     });
 
-    let seen = caller.client().get_with(key.to_owned(), level).await;
+    let seen = caller.client().get_with(key, level).await;
     if let (Some(bound_ms), Ok(seen)) = (bound_ms, &seen) {
         if seen.age_ms > bound_ms {
             caller.violated(format!("a read of {key} that may be {bound_ms} ms old says that it is {} ms old", seen.age_ms));
@@ -86,14 +86,14 @@ pub async fn get(caller: &impl Caller, key: &str, level: ReadLevel, session: Opt
 pub async fn put(caller: &mut impl Caller, key: &str, session: Option<u64>) -> bool {
     let value = caller.value();
     let ticket = caller.invoke(key, Call::Put { value: value.clone() }, |operation| operation.session = session);
-    let result = caller.client().put(key.to_owned(), value).await;
+    let result = caller.client().put(key, value).await;
     finish(caller, ticket, result.map(Some))
 }
 
 /// Deletes a register. Returns `false` on an error.
 pub async fn delete(caller: &impl Caller, key: &str, session: Option<u64>) -> bool {
     let ticket = caller.invoke(key, Call::Delete, |operation| operation.session = session);
-    let result = caller.client().delete(key.to_owned()).await;
+    let result = caller.client().delete(key).await;
     // Deleting an absent key writes no record, so there is no version.
     finish(caller, ticket, result.map(|deletion| deletion.existed.then_some(deletion.version)))
 }
@@ -105,7 +105,7 @@ pub async fn delete(caller: &impl Caller, key: &str, session: Option<u64>) -> bo
 /// Returns the client's error, after recording it.
 pub async fn put_if_version(caller: &impl Caller, key: &str, expected: Version, value: String) -> Result<Version, Error> {
     let ticket = caller.invoke(key, Call::CasVersion { expected: expected.0, value: value.clone() }, |_| {});
-    let batch = WriteBatch::new().if_version(key.to_owned(), expected).put(key.to_owned(), value);
+    let batch = WriteBatch::new().if_version(key, expected).put(key, value);
     let result = caller.client().write(batch).await.map(|reply| reply.version);
     finish(caller, ticket, result.clone().map(Some));
     result
@@ -123,11 +123,11 @@ pub async fn compare_value(caller: &mut impl Caller, key: &str, row: Option<&Row
     let value = caller.value();
     let expected = row.map(|row| String::from_utf8_lossy(&row.value).into_owned());
     let condition = match row {
-        Some(row) => WriteBatch::new().if_value(key.to_owned(), row.value.clone()),
-        None => WriteBatch::new().if_absent(key.to_owned()),
+        Some(row) => WriteBatch::new().if_value(key, row.value.clone()),
+        None => WriteBatch::new().if_absent(key),
     };
     let ticket = caller.invoke(key, Call::Cas { expected, value: value.clone() }, |_| {});
-    let result = caller.client().write(condition.put(key.to_owned(), value)).await;
+    let result = caller.client().write(condition.put(key, value)).await;
     finish(caller, ticket, result.map(|reply| Some(reply.version)))
 }
 

@@ -4,7 +4,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use kontiki_types::lease::{Expiring, LeaseId, LeaseRef, LeaseStatus, Listing, Ttl};
 use kontiki_types::{Error, KeyRange, Level, OpResult, Version, key, limits};
 use tokio::sync::watch;
@@ -12,6 +11,7 @@ use tokio::sync::watch;
 use super::{Lease, LeaseInner, LeaseState};
 use crate::client::Client;
 use crate::client::batch::WriteBatch;
+use crate::client::key::copied;
 use crate::client::keys::{internal, user};
 
 /// Leases.
@@ -34,20 +34,20 @@ impl Client {
     /// # Ok(()) }
     /// ```
     #[doc(alias = "lease_grant", alias = "keep_alive")]
-    pub async fn lease(&self, at: impl Into<Bytes>, ttl: Duration) -> Result<Lease, Error> {
+    pub async fn lease(&self, at: impl AsRef<[u8]>, ttl: Duration) -> Result<Lease, Error> {
         let lease = self.new_lease(at, ttl);
         self.write(WriteBatch::new().using(&lease)).await?;
         Ok(lease)
     }
 
     /// Like [`Client::lease`], but the lease is granted by the first write that uses it, which saves a round trip.
-    pub fn new_lease(&self, at: impl Into<Bytes>, ttl: Duration) -> Lease {
+    pub fn new_lease(&self, at: impl AsRef<[u8]>, ttl: Duration) -> Lease {
         self.new_delayed_lease(at, ttl, Duration::ZERO)
     }
 
     /// Like [`Client::new_lease`], but the cluster keeps the lease for `delay` longer than the holder considers it valid.
-    pub fn new_delayed_lease(&self, at: impl Into<Bytes>, ttl: Duration, delay: Duration) -> Lease {
-        let name = LeaseRef { id: LeaseId(self.router().new_lease_id()), at: key::internal(self.namespace, &at.into()) };
+    pub fn new_delayed_lease(&self, at: impl AsRef<[u8]>, ttl: Duration, delay: Duration) -> Lease {
+        let name = LeaseRef { id: LeaseId(self.router().new_lease_id()), at: key::internal(self.namespace, at.as_ref()) };
         Lease(Arc::new(LeaseInner {
             client: self.clone(),
             name,
@@ -61,8 +61,9 @@ impl Client {
 
     /// Revokes any lease, given its id and home key, and deletes its keys. Returns whether the lease existed.
     #[doc(alias = "lease_revoke", alias = "revoke_lease")]
-    pub async fn end_lease(&self, id: LeaseId, at: impl Into<Bytes>) -> Result<bool, Error> {
-        let reply = self.write(WriteBatch::new().end(id, at.into())).await?;
+    pub async fn end_lease(&self, id: LeaseId, at: impl AsRef<[u8]>) -> Result<bool, Error> {
+        let batch = WriteBatch::new().end(id, at.as_ref());
+        let reply = self.write(batch).await?;
         Ok(reply.results.first() == Some(&OpResult::Deleted { existed: true }))
     }
 
@@ -96,8 +97,8 @@ impl Client {
     /// # Ok(()) }
     /// ```
     #[doc(alias = "expiry", alias = "time_to_live", alias = "get_key_ttl")]
-    pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>, Error> {
-        let key = internal(self.namespace, &key.into())?;
+    pub async fn ttl(&self, key: impl AsRef<[u8]>) -> Result<Option<Ttl>, Error> {
+        let key = internal(self.namespace, key.as_ref())?;
         self.router().ttl(&key, self.call()).await.map_err(|error| self.failed(error))
     }
 
@@ -121,13 +122,13 @@ impl Client {
     #[doc(hidden)]
     pub async fn lifetimes(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl AsRef<[u8]>,
+        end: impl AsRef<[u8]>,
         version: Version,
     ) -> Result<Vec<Expiring>, Error> {
         let mut all = Vec::new();
-        let end = end.into();
-        let mut from = Some(start.into());
+        let end = copied(end);
+        let mut from = Some(copied(start));
         while let Some(start) = from {
             let (page, resume) = self.lifetimes_page(&start, &end, version).await?;
             all.extend(page);

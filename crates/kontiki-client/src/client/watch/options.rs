@@ -6,6 +6,8 @@ use kontiki_proto::{convert, v1};
 use kontiki_types::watch::{Filters, Mark};
 use kontiki_types::{Reject, Version, key};
 
+use crate::client::key::copied;
+
 /// The position from which a watch starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Start {
@@ -30,16 +32,12 @@ pub struct WatchOptions {
 
 impl WatchOptions {
     /// Watches the keys in `[start, end)`. An empty `end` means no upper bound.
-    pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        Self {
-            start: start.into(),
-            end: end.into(),
-            from: Start::Now,
-            rows_first: false,
-            in_order: true,
-            may_reload: false,
-            filters: Filters::default(),
-        }
+    pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
+        Self::between(copied(start), copied(end))
+    }
+
+    pub(crate) fn between(start: Bytes, end: Bytes) -> Self {
+        Self { start, end, from: Start::Now, rows_first: false, in_order: true, may_reload: false, filters: Filters::default() }
     }
 
     /// Watches all keys.
@@ -48,17 +46,15 @@ impl WatchOptions {
     }
 
     /// Watches the keys that start with `prefix`.
-    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
-        let prefix = prefix.into();
-        let end = key::prefix_end(&prefix);
-        Self::range(prefix, end)
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
+        let end = key::prefix_end(prefix.as_ref());
+        Self::between(copied(prefix), end)
     }
 
     /// Watches a single key.
-    pub fn key(key: impl Into<Bytes>) -> Self {
-        let key = key.into();
-        let end = key::successor(&key);
-        Self::range(key, end)
+    pub fn key(key: impl AsRef<[u8]>) -> Self {
+        let end = key::successor(key.as_ref());
+        Self::between(copied(key), end)
     }
 
     /// Resumes after a resume token, which must come from a watch of the same keys.
