@@ -103,7 +103,7 @@ impl Bank {
         match self {
             Self::Kontiki(client) => Ok(client
                 .transact(async |tx| {
-                    for (row, amount) in tx.batch_get(accounts.to_vec()).await?.into_iter().flatten().zip([-1, 1]) {
+                    for (row, amount) in tx.batch_get(accounts.iter()).await?.into_iter().flatten().zip([-1, 1]) {
                         tx.put(row.key, plus(&row.value, amount));
                     }
                     Ok(())

@@ -41,13 +41,14 @@ fn transactions(client: &Client, tx: &mut Transaction, borrowed: &str) {
     spawn(client.update("key", Ok));
     spawn(client.transact(async |tx| tx.get("key").await));
     spawn(client.transact_with(async |tx| Ok::<_, Error>(tx.scan(ScanOptions::all()).await?.len())));
-    spawn(tx.batch_get(Vec::new()));
+    spawn(tx.batch_get(["key"]));
+    spawn(client.transact(async |tx| tx.batch_get(borrowed.split(',').map(|name| name.trim_matches(' '))).await));
 }
 
 fn keys(client: &Client, lease: &Lease, watch: &mut Watch) {
     spawn(client.get("key"));
     spawn(client.get_many(["key"]));
-    spawn(client.batch_get(Vec::new(), ReadLevel::Linearizable));
+    spawn(client.batch_get(["key"], ReadLevel::Linearizable));
     spawn(client.snapshot_version());
     spawn(client.put("key", "value"));
     spawn(client.delete("key"));

@@ -54,8 +54,8 @@ async fn batch_get(case: &Case) {
         case.put(name, format!("value of {name}")).await;
     }
     let asked = ["r/1", "c/1", "c/none", "j/1", "c/1"];
-    let keys = asked.map(|name| Bytes::from(case.key(name))).to_vec();
-    let rows = case.client.batch_get(keys.clone(), ReadLevel::Linearizable).await.expect("batch get");
+    let keys = asked.map(|name| Bytes::from(case.key(name)));
+    let rows = case.client.batch_get(&keys, ReadLevel::Linearizable).await.expect("batch get");
     for (at, name) in asked.iter().enumerate() {
         match &rows[at] {
             Some(row) => {
@@ -65,15 +65,15 @@ async fn batch_get(case: &Case) {
         }
     }
     assert_eq!(rows.len(), asked.len());
-    let error = case.client.batch_get(vec![], ReadLevel::Linearizable).await.expect_err("nothing asked");
+    let error = case.client.batch_get([""; 0], ReadLevel::Linearizable).await.expect_err("nothing asked");
     assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("has no keys"), "{error}");
 
     // A read at a version sees no later write in any partition.
-    let seen = case.client.batch_get_with(keys.clone(), ReadLevel::Linearizable).await.expect("batch get");
+    let seen = case.client.batch_get_with(&keys, ReadLevel::Linearizable).await.expect("batch get");
     assert_eq!(seen.token.seen.len(), 3, "three partitions answered: {:?}", seen.token);
     let before = rows.iter().flatten().map(|row| row.version).max().expect("rows");
     // The first read at this version advances the partitions' clocks to it, so that no later write can change the snapshot.
-    let fixed = case.client.batch_get(keys.clone(), ReadLevel::Snapshot(before)).await.expect("snapshot");
+    let fixed = case.client.batch_get(&keys, ReadLevel::Snapshot(before)).await.expect("snapshot");
     assert_eq!(fixed, rows);
     case.put("c/1", "newer").await;
     case.put("r/1", "newer").await;

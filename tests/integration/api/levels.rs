@@ -32,7 +32,7 @@ async fn at_least(case: &Case) {
         let row = seen.value.expect("it was put");
         assert!(row.version >= version, "{} is older than {version}", row.version);
         let own = ReadLevel::AtLeast(case.client.token());
-        let rows = case.client.batch_get(vec![Bytes::from(case.key("i/token"))], own).await.expect("batch get");
+        let rows = case.client.batch_get([case.key("i/token")], own).await.expect("batch get");
         assert_eq!(rows[0].as_ref().map(|row| row.value.clone()), Some(Bytes::from(number.to_string())));
     }
     // No replica ever reaches a version that was never written, so the read waits until the caller's timeout.

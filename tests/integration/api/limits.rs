@@ -35,7 +35,7 @@ async fn keys(case: &Case) {
         refused(client.get(key.clone()).await, ErrorKind::Invalid, sentence);
         refused(client.delete(key.clone()).await, ErrorKind::Invalid, sentence);
         refused(
-            client.batch_get(vec![case.key("a").into(), key.clone()], ReadLevel::Linearizable).await,
+            client.batch_get([case.key("a").into(), key.clone()], ReadLevel::Linearizable).await,
             ErrorKind::Invalid,
             sentence,
         );

@@ -273,7 +273,7 @@ async fn data_and_snapshots(scene: Scene) {
     let old = fresh.rows(fresh.starting("")).await;
     let newest = fresh.put("z", "new").await;
     scene.reshape().await;
-    let keys = NAMES.map(|name| Bytes::from(stale.key(name))).to_vec();
+    let keys = NAMES.map(|name| Bytes::from(stale.key(name)));
     let found = stale.client.batch_get(keys, then.clone()).await.expect("batch get");
     assert_eq!(found.into_iter().flatten().collect::<Vec<_>>(), old);
     assert_eq!(stale.client.get(stale.key("z")).await.expect("get").map(|row| row.version), Some(newest));

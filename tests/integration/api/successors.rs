@@ -46,7 +46,7 @@ async fn errors_at(client: &Client, version: Version) -> Outcome<[Option<ErrorKi
     let older_mark = Mark::new(client.cluster().ok_or("it is connected")?, Frontier::even(version), None);
     Ok([
         kind(client.get_with("k", level()).await),
-        kind(client.batch_get(vec!["k".into()], level()).await),
+        kind(client.batch_get(["k"], level()).await),
         kind(client.scan(ScanOptions::all().level(level())).try_next().await),
         kind(client.changes(ChangesOptions::after(version)).try_next().await),
         kind(client.watch(WatchOptions::all().after_version(version)).try_next().await),

@@ -198,7 +198,7 @@ fn a_conflict_with_another_task_is_not_blamed_on_harmless_outside_writes() {
     on_one_node(|client| async move {
         let done = client.transact(async |tx| {
             let run = client.add("runs", 1).await?;
-            tx.batch_get(vec!["runs".into(), "absent".into(), "busy".into()]).await?;
+            tx.batch_get(["runs", "absent", "busy"]).await?;
             client.delete("absent").await?;
             if run < 4 {
                 let other = client.clone();

@@ -150,7 +150,7 @@ fn write(part: Part, other: &str) -> Write<Bytes> {
 async fn by_client(client: &Client, call: Call, at: Version) -> char {
     let done: Result<(), Error> = match call {
         Call::Get(key) => client.get(key).await.map(drop),
-        Call::BatchGet(a, b) => client.batch_get(vec![a.into(), b.into()], ReadLevel::Linearizable).await.map(drop),
+        Call::BatchGet(a, b) => client.batch_get([a, b], ReadLevel::Linearizable).await.map(drop),
         Call::Scan(start, end) => client.scan(ScanOptions::range(start, end)).map_ok(drop).try_collect().await,
         Call::Changes(start, end) => client.changes(ChangesOptions::after(at).range(start, end)).map_ok(drop).try_collect().await,
         Call::Put(key) => client.put(key, "").await.map(drop),

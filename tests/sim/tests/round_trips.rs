@@ -115,8 +115,7 @@ async fn time(client: &Client, operation: Operation, number: u64) -> Result<Dura
         Operation::FiveReads => client.transact(async |tx| read(tx, &TOGETHER).await).await?,
         Operation::FiveReadsAndCommit => read_and_commit(client, &TOGETHER).await?,
         Operation::BatchOfFiveAndCommit => {
-            let keys = TOGETHER.map(Into::into);
-            client.transact(async |tx| tx.batch_get(keys.to_vec()).await.map(|_| tx.put("a-sum", ""))).await?;
+            client.transact(async |tx| tx.batch_get(TOGETHER).await.map(|_| tx.put("a-sum", ""))).await?;
         }
         Operation::FiveScansAndCommit => client.transact(scan_and_put).await?,
         Operation::ScanAndFiveOfItsRowsAndCommit => client.transact(scan_and_read_again).await?,

@@ -27,7 +27,7 @@ fn futures_are_send(client: &Client) {
     is_send(&client.put("k", "v"));
     is_send(&client.get("k"));
     is_send(&client.delete("k"));
-    is_send(&client.batch_get(vec![], ReadLevel::Linearizable));
+    is_send(&client.batch_get(["key"], ReadLevel::Linearizable));
     is_send(&client.delete_range("a", "b"));
     is_send(&client.write(WriteBatch::new()));
     is_send(&client.scan(ScanOptions::all()));

@@ -72,7 +72,7 @@ async fn a_batch_keeps_its_order_over_partitions_and_a_split() {
     let rows = client.batch_get(asked, ReadLevel::Linearizable).await.expect("read");
     let values: Vec<_> = rows.iter().map(|row| row.as_ref().map(|row| row.value.clone())).collect();
     assert_eq!(values, [Some("i"), Some("a"), None, Some("g"), Some("f"), Some("a")].map(|value| value.map(Bytes::from)));
-    let error = client.batch_get(vec![], ReadLevel::Linearizable).await.expect_err("no key");
+    let error = client.batch_get([""; 0], ReadLevel::Linearizable).await.expect_err("no key");
     assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("has no keys"), "{error}");
 }
 
@@ -325,10 +325,10 @@ async fn a_batch_get_is_bounded_over_all_its_partitions() {
     for key in &keys {
         client.put(key.clone(), vec![7; 1024 * 1024]).await.expect("written");
     }
-    let error = client.batch_get(keys.to_vec(), ReadLevel::Linearizable).await.expect_err("5 MiB");
+    let error = client.batch_get(&keys, ReadLevel::Linearizable).await.expect_err("5 MiB");
     let Some(Reject::TooLarge { what, limit, .. }) = error.reject() else { panic!("{error}") };
     assert_eq!((what.as_str(), *limit), ("bytes in the response to one batch get", 4 * 1024 * 1024));
-    let rows = client.batch_get(keys[1..4].to_vec(), ReadLevel::Linearizable).await.expect("3 MiB");
+    let rows = client.batch_get(&keys[1..4], ReadLevel::Linearizable).await.expect("3 MiB");
     assert!(rows.iter().all(Option::is_some));
 }
 

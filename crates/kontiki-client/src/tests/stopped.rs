@@ -35,7 +35,7 @@ async fn errors(client: &Client) -> Vec<ErrorKind> {
     let calls = [
         client.put(key(), "1").await.map(drop),
         client.get(key()).await.map(drop),
-        client.batch_get(vec![key(), "z".into()], ReadLevel::Linearizable).await.map(drop),
+        client.batch_get([key(), "z".into()], ReadLevel::Linearizable).await.map(drop),
         client.scan(ScanOptions::all()).try_collect::<Vec<_>>().await.map(drop),
         client.changes(ChangesOptions::after(kontiki_types::Version::ZERO)).try_collect::<Vec<_>>().await.map(drop),
         client.delete_all().await.map(drop),

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::TryStreamExt;
 use kontiki_types::{NodeId, PartitionId, ReadLevel};
 use tokio::time::{Instant, sleep, timeout};
@@ -26,7 +25,7 @@ async fn use_all(client: &Client, cluster: &Cluster) {
         client.put(key, key).await.expect("written");
     }
     assert_eq!(client.get("m").await.expect("read").expect("there").value, "m");
-    let rows = client.batch_get(["z", "x", "a"].map(Bytes::from).into(), ReadLevel::Linearizable).await.expect("read");
+    let rows = client.batch_get(["z", "x", "a"], ReadLevel::Linearizable).await.expect("read");
     assert_eq!(rows.iter().map(Option::is_some).collect::<Vec<_>>(), [true, false, true]);
     let keys: Vec<_> = client.scan(ScanOptions::all()).map_ok(|row| row.key).try_collect().await.expect("scans");
     assert_eq!(keys, ["a", "b", "m", "z"]);

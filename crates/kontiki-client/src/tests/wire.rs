@@ -420,7 +420,7 @@ async fn the_api_works_over_grpc() {
     cluster.lead(9, Some(3));
     assert_eq!(client.get("b").await.expect("read").expect("there").value, "b");
 
-    let rows = client.batch_get(["n", "x", "a"].map(Bytes::from).into(), ReadLevel::Linearizable).await.expect("read");
+    let rows = client.batch_get(["n", "x", "a"], ReadLevel::Linearizable).await.expect("read");
     assert_eq!(
         rows.iter().map(|row| row.as_ref().map(|row| row.key.clone())).collect::<Vec<_>>(),
         [Some("n".into()), None, Some("a".into())]

@@ -29,7 +29,7 @@ impl RawTable {
             return Ok(true);
         }
 
-        tx.batch_get(vec![key.clone(), self.schema_key.clone(), self.mixed_key.clone()]).await?;
+        tx.batch_get([&key[..], &self.schema_key[..], &self.mixed_key[..]]).await?;
         let Some(record) = tx.row_before_writes(&self.schema_key) else { return Ok(false) };
         let schema = self.parse_schema(record)?;
         Ok(self.version()? == Some(schema.version) && !self.is_announced(tx, &schema).await?)

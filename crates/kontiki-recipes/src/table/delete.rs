@@ -144,7 +144,7 @@ impl Deletion<'_> {
     async fn delete_in(&self, tx: &mut Transaction, version: u32, found: &[Found]) -> Result<(u64, Vec<Vec<u8>>), Error> {
         let table = self.table;
         let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
-        let rows = tx.batch_get([&keys[..], std::slice::from_ref(&table.schema_key)].concat()).await?;
+        let rows = tx.batch_get(keys.iter().chain([&table.schema_key])).await?;
         table.admit(tx, version).await?;
 
         let mut doomed = BTreeSet::new();

@@ -85,7 +85,7 @@ impl RawTable {
                 edits.push(edit);
             }
         }
-        let unique = edits.iter().filter(|edit| edit.index.is_unique).map(|edit| edit.entry_key.clone()).collect();
+        let unique: Vec<_> = edits.iter().filter(|edit| edit.index.is_unique).map(|edit| edit.entry_key.clone()).collect();
         tx.batch_get(unique).await?;
         Ok(edits)
     }

@@ -123,7 +123,7 @@ impl Upgrade<'_> {
     async fn step(&self, tx: &mut Transaction) -> Result<Step, Error> {
         let table = self.table;
         let position_key = Bytes::from(format!("{}/.upgrade", self.table.name));
-        let stored = tx.batch_get(vec![table.schema_key.clone(), position_key.clone()]).await?.pop().flatten();
+        let stored = tx.batch_get([&table.schema_key[..], &position_key[..]]).await?.pop().flatten();
         let Admitted { mut schema, is_changed } = table.admit(tx, self.version).await?;
         let before = schema.clone();
         let has_begun = schema.min_version == self.version && table.seal().iter().all(|index| schema.listed(index).is_some());
@@ -228,7 +228,7 @@ impl Upgrade<'_> {
     async fn rewrite(&self, tx: &mut Transaction, page: Vec<Row>, changed_until: &Bytes) -> Result<u64, Error> {
         let mut edits = Vec::new();
         let mut rewritten = 0;
-        let keys = page.into_iter().map(|row| row.key).collect();
+        let keys: Vec<_> = page.into_iter().map(|row| row.key).collect();
         for row in tx.batch_get(keys).await?.into_iter().flatten() {
             let value = if row.key < changed_until { row.value.clone() } else { (self.change)(&row)? };
             edits.extend(self.table.edits(&row.key, Some(&row.value), Some(&value))?);

@@ -122,7 +122,7 @@ impl RawTable {
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         let key = key.clone();
         Box::pin(async move {
-            let keys = self.version()?.map(|_| self.schema_key.clone()).into_iter().chain([key]).collect();
+            let keys: Vec<_> = self.version()?.map(|_| self.schema_key.clone()).into_iter().chain([key]).collect();
             Ok(tx.batch_get(keys).await?.pop().flatten())
         })
     }
@@ -238,7 +238,7 @@ impl RawTable {
     /// Checks that a versioned handle may write a row, which is prefetched with the schema. Returns `None` for other handles.
     async fn admit_write(&self, tx: &mut Transaction, key: &Bytes) -> Result<Option<Admitted>, Error> {
         let Some(version) = self.version()? else { return Ok(None) };
-        tx.batch_get(vec![key.clone(), self.schema_key.clone()]).await?;
+        tx.batch_get([&key[..], &self.schema_key[..]]).await?;
         let mut admitted = self.admit(tx, version).await?;
         if admitted.schema.contended.take_if(|hash| *hash == crc32fast::hash(key)).is_some() {
             // The commit ends the pause for all writers, because the upgrade may have died.

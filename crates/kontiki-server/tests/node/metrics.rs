@@ -133,7 +133,7 @@ async fn all_metrics_hold_the_conventions_and_old_names_say_what_they_are_called
     // Connect over gRPC, so that the gRPC metrics get samples too.
     let client = kontiki_client::Client::connect([node.addr()]).await.expect("connects");
     client.put("k", "v").await.expect("written");
-    client.batch_get(vec!["k".into()], ReadLevel::Linearizable).await.expect("read");
+    client.batch_get(["k"], ReadLevel::Linearizable).await.expect("read");
     // The namespace metrics have samples only after a namespace has been created.
     let team = client.with_timeout(PATIENCE).create_namespace("team", QuotaChange::default()).await.expect("created");
     team.put("k", "v").await.expect("written");

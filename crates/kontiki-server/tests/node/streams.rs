@@ -104,7 +104,7 @@ async fn large_values_stay_off_the_stream_of_small_calls() {
     for _ in 0..16 {
         client.get("key").await.expect("read");
     }
-    let rows = client.batch_get(vec!["key".into(), "large".into()], ReadLevel::Linearizable).await.expect("read");
+    let rows = client.batch_get(["key", "large"], ReadLevel::Linearizable).await.expect("read");
     assert_eq!(rows[1].as_ref().expect("there").value, large);
     assert_eq!(served("Kv/BatchGet"), 2, "the small gets have led back to the stream");
     node.stop().await;

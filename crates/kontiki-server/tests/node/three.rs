@@ -48,7 +48,7 @@ async fn any_node_takes_any_call_and_knows_the_others() {
         }
     }
     for node in &nodes {
-        let rows = node.client().batch_get((0..20_u8).map(|n| vec![n * 12, 2].into()).collect(), ReadLevel::Linearizable).await;
+        let rows = node.client().batch_get((0..20_u8).map(|n| [n * 12, 2]), ReadLevel::Linearizable).await;
         assert!(rows.expect("read").iter().all(Option::is_some));
     }
     // A plain gRPC caller without a map calls a node that does not lead the partition.
@@ -197,7 +197,7 @@ async fn a_whole_cluster_that_was_killed_remembers_everything() {
     drop(nodes);
     let nodes = join_all(options.iter().map(start_when_free)).await;
     let client = nodes[2].client().with_timeout(PATIENCE);
-    let rows = client.batch_get(keys.into_iter().map(Into::into).collect(), ReadLevel::Linearizable).await.expect("read");
+    let rows = client.batch_get(keys, ReadLevel::Linearizable).await.expect("read");
     assert!(rows.iter().all(Option::is_some), "an acknowledged write is missing");
     stop(nodes).await;
 }

@@ -75,7 +75,7 @@ async fn one_tunnel_to_one_node_is_enough_and_writes_are_applied_once() {
     let rows: Vec<_> = client.scan(ScanOptions::all()).try_collect().await.expect("scans");
     assert_eq!(rows.len(), 200);
     let keys = firsts.map(|first| Bytes::from(vec![first, 0]));
-    let found = client.batch_get(keys.to_vec(), ReadLevel::Linearizable).await.expect("read");
+    let found = client.batch_get(keys.iter(), ReadLevel::Linearizable).await.expect("read");
     assert!(found.iter().all(Option::is_some));
 
     let status = client.status().await.expect("told");

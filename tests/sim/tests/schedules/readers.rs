@@ -407,7 +407,7 @@ fn an_error_stands_if_no_other_run_is_possible() {
 
         // Another run would count the attempt twice.
         let log_in = async |tx: &mut Transaction| {
-            tx.batch_get(vec!["attempts".into(), "user".into()]).await?;
+            tx.batch_get(["attempts", "user"]).await?;
             client.add("attempts", 1).await?;
             Err::<(), _>(refusal())
         };

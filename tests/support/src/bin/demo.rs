@@ -20,7 +20,7 @@ use kontiki_tests::catalogue::{self, Catalogue};
 use kontiki_tests::checks::{self, Finals};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::{program, progress};
-use kontiki_types::{Bytes, NamespaceId, PartitionId, ReadLevel, Row, key};
+use kontiki_types::{NamespaceId, PartitionId, ReadLevel, Row, key};
 use tokio::time::{Instant, sleep};
 
 /// The longest that writes stall on an idle machine when a leader is killed: failure detection (0.95 to 1.2 s) and an election.
@@ -168,7 +168,7 @@ async fn read_back(client: &Client, catalogue: &Catalogue, claims: &mut Claims) 
     title("Reading it back");
     let began = Instant::now();
     for chunk in catalogue.iter().collect::<Vec<_>>().chunks(64) {
-        let keys = chunk.iter().map(|(key, _)| Bytes::from((*key).clone())).collect();
+        let keys: Vec<_> = chunk.iter().map(|(key, _)| *key).collect();
         let found = client.batch_get(keys, ReadLevel::Linearizable).await.map_err(|error| error.to_string())?;
         for ((key, document), row) in chunk.iter().zip(found) {
             if row.as_ref().map(|row| row.value.as_ref()) != Some(document.as_bytes()) {

@@ -63,7 +63,7 @@ async fn lookups(
     };
     loop {
         let before = client.map();
-        let Seen { value: rows, token, age_ms } = client.batch_get_with(keys.clone(), level.clone()).await?;
+        let Seen { value: rows, token, age_ms } = client.batch_get_with(&keys, level.clone()).await?;
         let after = client.map();
         let found = homes(&before);
         if Arc::ptr_eq(&before, &after) || found == homes(&after) {
