@@ -64,6 +64,7 @@ use crate::router::{Call, Recent, Router};
 
 /// The result of a call, together with the partition versions that the call observed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Seen<T> {
     /// The result of the call.
     pub value: T,
@@ -72,6 +73,13 @@ pub struct Seen<T> {
     pub token: Token,
     /// An upper bound on the staleness of the data, in ms. It is 0 for linearizable reads and for writes.
     pub age_ms: u64,
+}
+
+impl<T> Seen<T> {
+    /// Converts the result, and keeps the versions.
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Seen<U> {
+        Seen { value: convert(self.value), token: self.token, age_ms: self.age_ms }
+    }
 }
 
 struct Shared {

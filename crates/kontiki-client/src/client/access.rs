@@ -21,6 +21,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A committed change of the access rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AccessChanged {
     /// The version of the access rules that contains the change.
     pub version: u64,

@@ -87,6 +87,7 @@ impl Client {
 
 /// One page of changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ChangesPage {
     /// The changes, with user keys, in key order. May be empty.
     pub changes: Vec<Change>,

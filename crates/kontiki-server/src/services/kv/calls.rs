@@ -63,14 +63,14 @@ async fn lookups(
     };
     loop {
         let before = client.map();
-        let Seen { value: rows, token, age_ms } = client.batch_get_with(&keys, level.clone()).await?;
+        let seen = client.batch_get_with(&keys, level.clone()).await?;
         let after = client.map();
         let found = homes(&before);
         if Arc::ptr_eq(&before, &after) || found == homes(&after) {
-            let clocks = found.into_iter().map(|home| home.map_or(0, |(partition, _)| token.at(partition).0));
-            let value =
-                rows.into_iter().zip(clocks).map(|(row, clock)| v1::Lookup { row: row.map(convert::user_row), clock }).collect();
-            return Ok(Seen { value, token, age_ms });
+            let clocks: Vec<_> =
+                found.into_iter().map(|home| home.map_or(0, |(partition, _)| seen.token.at(partition).0)).collect();
+            let lookup = |(row, clock): (Option<_>, _)| v1::Lookup { row: row.map(convert::user_row), clock };
+            return Ok(seen.map(|rows| rows.into_iter().zip(clocks).map(lookup).collect()));
         }
     }
 }
