@@ -2,11 +2,16 @@
 //! `namespace id (u32, big endian) ++ user key`, and is used for partitioning, routing and storage. Keys are ordered
 //! bytewise everywhere.
 
+mod escapes;
+
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use self::escapes::is_hidden;
+pub use self::escapes::{escape, unescape};
 use crate::id::NamespaceId;
 
 /// The size of an internal key's namespace prefix in bytes.
