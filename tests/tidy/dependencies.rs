@@ -64,7 +64,18 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki-examples", &["kontiki"]),
     ("kontiki-launcher", &[]),
     ("kontiki-tidy", &[]),
-    ("kontiki-testing", &["kontiki-tls", "kontiki-server", "kontiki-client", "kontiki-raft", "kontiki-storage", "kontiki-types"]),
+    (
+        "kontiki-testing",
+        &[
+            "kontiki-tls",
+            "kontiki-server",
+            "kontiki-client",
+            "kontiki-raft",
+            "kontiki-recipes",
+            "kontiki-storage",
+            "kontiki-types",
+        ],
+    ),
     (
         "kontiki-sim",
         &[

@@ -71,6 +71,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-recipes",
         &[
+            "inspect",
             "table",
             "queue",
             "registry",

@@ -47,6 +47,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use kontiki_types::access::OnBehalf;
 use kontiki_types::{CallError, ClusterId, Error, ErrorKind, NamespaceId, NodeId, PartitionId, PartitionMap, Token, Version};
 use parking_lot::Mutex;
@@ -86,11 +87,14 @@ struct Shared {
     renewer: Renewer,
     /// The size of the events that all ordered watches of this client hold back.
     held_event_bytes: Arc<AtomicUsize>,
+    /// See [`Dial::process_label`].
+    process_label: Bytes,
 }
 
 impl Shared {
-    fn new(peers: Peers, options: &ClientOptions) -> Self {
+    fn new(peers: Peers, options: &ClientOptions, process_label: Bytes) -> Self {
         Self {
+            process_label,
             router: Router::new(peers, options),
             token: Mutex::default(),
             recent_versions: Recent::default(),
@@ -158,6 +162,7 @@ impl Client {
             ));
         }
 
+        let label = dial.process_label().into();
         let dial = secured(dial, &options)?;
         for addr in &seeds {
             // An invalid address fails immediately instead of after the timeout.
@@ -172,7 +177,7 @@ impl Client {
             let connect = with_map_updates(client.clone(), remotes(dial.clone(), options.clone(), known.clone()));
             let reconnect =
                 move |addr: &str, first: usize| remotes(rotated(dial.clone(), first), kept.clone(), known.clone())(addr);
-            Shared::new(Peers::new(None, seeds, connect).with_spares(Box::new(reconnect)), &options)
+            Shared::new(Peers::new(None, seeds, connect).with_spares(Box::new(reconnect)), &options, label)
         });
         let client = Self::over(shared, &options);
         client.refresh_map().await?;
@@ -194,24 +199,33 @@ impl Client {
         // before its partition map has the addresses of other nodes.
         let own = Arc::clone(&local);
         let known = move || KnownCluster::is(own.cluster());
-        Self::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known), &options)
+        let label = dial.process_label().into();
+        let peers = Peers::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known));
+        Self::over(Arc::new(Shared::new(peers, &options, label)), &options)
     }
 
     /// Returns another embedded client of the same node, whose requests pass through the interceptor. For the test kit.
     #[doc(hidden)]
     pub fn intercepted(&self, interceptor: Arc<dyn Interceptor>, options: &ClientOptions) -> Self {
-        let mut shared = Shared::new(Arc::clone(&self.router().peers).intercepted(interceptor), options);
+        let mut shared = Shared::new(Arc::clone(&self.router().peers).intercepted(interceptor), options, self.process_label());
         shared.router.learn_with(self.router());
         Self::over(Arc::new(shared), options)
     }
 
+    /// Returns the default label of a lock's holder: the host and the process id.
+    #[doc(hidden)]
+    pub fn process_label(&self) -> Bytes {
+        self.shared.process_label.clone()
+    }
+
+    #[cfg(test)]
     pub(crate) fn new(
         local: Option<(NodeId, Arc<dyn Endpoint>)>,
         seeds: Vec<String>,
         connect: Connect,
         options: &ClientOptions,
     ) -> Self {
-        Self::over(Arc::new(Shared::new(Peers::new(local, seeds, connect), options)), options)
+        Self::over(Arc::new(Shared::new(Peers::new(local, seeds, connect), options, Bytes::new())), options)
     }
 
     fn over(shared: Arc<Shared>, options: &ClientOptions) -> Self {

@@ -48,6 +48,13 @@ pub trait Dial: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
+    /// Returns the name of this process in its network, such as `web-3[4711]`. A simulated network returns a fixed one, so that a run
+    /// can be replayed.
+    #[doc(hidden)]
+    fn process_label(&self) -> String {
+        format!("{}[{}]", hostname::get().unwrap_or_default().to_string_lossy(), std::process::id())
+    }
+
     /// Returns the layer that secures connections with the given credentials. This is TLS, except in a simulated network.
     fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
         Ok(Arc::new(Tls::new(credentials)?))

@@ -60,8 +60,8 @@ impl Election {
         Self(WaitQueue { delay, ..self.0 })
     }
 
-    /// Waits until this candidate is the leader. Dropping the future withdraws the candidate. The errors are those of
-    /// [`crate::Lock::acquire`].
+    /// Waits until this candidate is the leader. Tools show `value` as its label. Dropping the future withdraws the candidate.
+    /// The errors are those of [`crate::Lock::acquire`].
     pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Term, Error> {
         let candidate = self.0.join(value.into()).await?;
         let waited = candidate.wait_until_first().await;

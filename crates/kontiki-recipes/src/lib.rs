@@ -13,6 +13,7 @@
 //! Each file depends only on those below it:
 //!
 //! ```text
+//!   inspect          reads all of them without their types, for tools
 //!   table  queue  registry  watched  election  lock
 //!   wait_queue       a wait queue of candidates, in append order
 //!   live             a value that a task keeps up to date
@@ -29,6 +30,8 @@
 
 mod calls;
 mod election;
+#[doc(hidden)]
+pub mod inspect;
 mod lease_guard;
 mod live;
 mod lock;

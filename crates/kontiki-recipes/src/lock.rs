@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::{Client, Fence};
-use kontiki_types::{Error, Version};
+use kontiki_types::{Error, Version, limits};
 use tokio::time::timeout;
 
 use crate::wait_queue::{Candidate, WaitQueue};
@@ -31,25 +31,40 @@ use crate::wait_queue::{Candidate, WaitQueue};
 #[derive(Clone, Debug)]
 #[must_use = "a lock does nothing until it is acquired"]
 #[doc(alias = "mutex")]
-pub struct Lock(WaitQueue);
+pub struct Lock {
+    queue: WaitQueue,
+    label: Bytes,
+}
 
 impl Lock {
     /// Creates a handle for the named lock, whose keys are stored under `NAME/.lock/`. The name must be 1 to 1024 bytes
     /// long and must not contain `/.lock`.
     pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
-        Self(WaitQueue::new(client, name.as_ref()))
+        Self { queue: WaitQueue::new(client, name.as_ref()), label: client.process_label() }
+    }
+
+    /// Sets the text by which `kontiki locks` and the console name this holder or waiter. It may be up to 1024 bytes long. The default
+    /// is the host and the process id, such as `web-3[4711]`.
+    pub fn label(self, label: impl Into<String>) -> Self {
+        Self { label: label.into().into(), ..self }
+    }
+
+    async fn join(&self) -> Result<Candidate, Error> {
+        // With a longer label, a full namespace would refuse the lock to the program that drains it.
+        limits::at_most("size in bytes of a lock's label", self.label.len(), limits::FULL_LEASED_VALUE_BYTES_MAX)?;
+        self.queue.join(self.label.clone()).await
     }
 
     /// Sets how long an unresponsive holder or waiter keeps its position in the wait queue. The minimum is 500 ms, and the
     /// default is 10 s.
     pub fn ttl(self, ttl: Duration) -> Self {
-        Self(WaitQueue { ttl, ..self.0 })
+        Self { queue: WaitQueue { ttl, ..self.queue }, ..self }
     }
 
     /// Sets a grace period for a holder that cannot renew its lease. After [`Held::lost`] has returned for that holder, the
     /// next waiter is kept waiting for this long. An explicit release is not delayed.
     pub fn delay(self, delay: Duration) -> Self {
-        Self(WaitQueue { delay, ..self.0 })
+        Self { queue: WaitQueue { delay, ..self.queue }, ..self }
     }
 
     /// Waits until the lock is acquired. Dropping the future removes this waiter from the wait queue.
@@ -57,7 +72,7 @@ impl Lock {
     /// Joining the queue can fail like any write. After that, the wait survives outages of the store. It fails with
     /// `ErrorKind::LeaseEnded` if this waiter's lease expires because it was not renewed for a TTL.
     pub async fn acquire(&self) -> Result<Held, Error> {
-        let candidate = self.0.join(Bytes::new()).await?;
+        let candidate = self.join().await?;
         let waited = candidate.wait_until_first().await;
         Ok(Held(candidate.keep_if(waited).await?.0))
     }
@@ -70,7 +85,7 @@ impl Lock {
 
     /// Like [`Lock::acquire`], but returns `None` after waiting in the queue for `wait_max`.
     pub async fn acquire_within(&self, wait_max: Duration) -> Result<Option<Held>, Error> {
-        let candidate = self.0.join(Bytes::new()).await?;
+        let candidate = self.join().await?;
         let waited = if wait_max.is_zero() { None } else { timeout(wait_max, candidate.wait_until_first()).await.ok() };
         let is_first = match waited {
             Some(waited) => waited.map(|()| true),

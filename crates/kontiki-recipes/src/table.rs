@@ -3,6 +3,7 @@
 //! The generic types only encode and decode. All other code works on bytes, so it is compiled once, in this crate.
 //!
 //! ```text
+//!   view     reads a table without its types
 //!   index    the typed handles of indexes
 //!   mirror   an in-memory copy of a table
 //!   query    typed ranges, and their streams
@@ -18,6 +19,7 @@
 //!   read     reads ranges of rows, directly or through an index
 //!   schema   which versions may write, and which indexes are finished
 //!   layout   the keys of rows and index entries
+//!   stored_key  which table a stored key belongs to
 //!   key_like the borrowed forms of keys
 //! ```
 //!
@@ -38,7 +40,9 @@ mod read;
 mod repair;
 mod revert;
 mod schema;
+pub(crate) mod stored_key;
 mod upgrade;
+pub(crate) mod view;
 mod watch;
 mod write;
 

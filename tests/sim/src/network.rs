@@ -141,6 +141,10 @@ impl Dialer {
 }
 
 impl Dial for Dialer {
+    fn process_label(&self) -> String {
+        "simulated".to_owned()
+    }
+
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         self.dial_from(addr, 0)
     }

@@ -135,6 +135,10 @@ struct Secured {
 }
 
 impl Dial for Secured {
+    fn process_label(&self) -> String {
+        self.dial.process_label()
+    }
+
     fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
         self.dial.guard(credentials)
     }

@@ -279,19 +279,22 @@ mod tests {
         let rows = Key::new("sessions/.rows/");
         let entries = Key::new("sessions/.index/user/");
 
-        assert_eq!(name(&internal(&rows.with(58))), "`sessions/.rows/(58)`");
-        assert_eq!(name(&internal(&rows.with((-3, true, None::<u8>, b"\xff")))), r#"`sessions/.rows/(-3, true, None, b"\xff")`"#);
-        assert_eq!(name(&internal(&entries.with(("a/.rows/`\n", 58)))), r#"`sessions/.index/user/("a/.rows/\`\n", 58)`"#);
-        assert_eq!(value_of(&internal(&entries.with(7)), Key::tuple(58).as_ref()), "`(58)`");
+        assert_eq!(name(&internal(&rows.with(58))), "`sessions/.rows/58`");
+        assert_eq!(
+            name(&internal(&rows.with((-3, true, None::<u8>, b"\xff")))),
+            r#"`sessions/.rows/[-3, true, null, {"hex":"ff"}]`"#
+        );
+        assert_eq!(name(&internal(&entries.with(("a/.rows/`\n", 58)))), r#"`sessions/.index/user/["a/.rows/\`\\n", 58]`"#);
+        assert_eq!(value_of(&internal(&entries.with(7)), Key::tuple(58).as_ref()), "`58`");
 
         let uuid = Key::new([rows.as_ref(), &[0x30], &[0xab; 16]].concat());
-        assert_eq!(name(&internal(&uuid)), "`sessions/.rows/(abababab-abab-abab-abab-abababababab)`");
+        assert_eq!(name(&internal(&uuid)), r#"`sessions/.rows/{"uuid":"abababab-abab-abab-abab-abababababab"}`"#);
         assert_eq!(name(&internal(&Key::new("sessions/.rows/plain"))), "`sessions/.rows/plain`");
 
         let (start, end) = entries.with(7).range();
-        assert_eq!(range(&KeyRange::in_namespace(NamespaceId::DEFAULT, &start, &end)), "prefix `sessions/.index/user/(7)`");
+        assert_eq!(range(&KeyRange::in_namespace(NamespaceId::DEFAULT, &start, &end)), "prefix `sessions/.index/user/7`");
         let through_58 = KeyRange::new(internal(&rows), key::successor(&internal(&rows.with(58))));
-        assert_eq!(range(&through_58), "`sessions/.rows/` to after `sessions/.rows/(58)`");
+        assert_eq!(range(&through_58), "`sessions/.rows/` to after `sessions/.rows/58`");
     }
 
     #[test]

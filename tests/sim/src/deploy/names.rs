@@ -55,6 +55,10 @@ impl Names {
 }
 
 impl Dial for Names {
+    fn process_label(&self) -> String {
+        "simulated".to_owned()
+    }
+
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         match self.resolve(&addr) {
             Some(machine) => SimulatedDial.dial(format!("{}:{PORT}", machine_name(machine))),

@@ -38,6 +38,10 @@ impl Traffic {
 }
 
 impl Dial for Traffic {
+    fn process_label(&self) -> String {
+        "simulated".to_owned()
+    }
+
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         self.0.lock().connections += 1;
         let traffic = self.clone();

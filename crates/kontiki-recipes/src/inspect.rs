@@ -1,0 +1,18 @@
+//! Reads tables, queues and locks without the application's types, for the program, the console and the chaos report. It is not
+//! part of the API for applications.
+//!
+//! ```text
+//!   search   finds the tables and queues among other keys
+//!   locks    lists locks and elections, with their holders and waiters
+//!   tuples   the keys of rows as text
+//! ```
+
+mod locks;
+mod search;
+mod tuples;
+
+pub use self::locks::{LockEntry, LockPage, LockSummary, lock_entries, locks};
+pub use self::search::{Found, Kind, Search, readable_prefixes};
+pub use self::tuples::{format_tuple, parse_tuple};
+pub use crate::table::stored_key::{TableKey, TablePart};
+pub use crate::table::view::{IndexInfo, RowSelection, TableRow, TableSchema, TableView};
