@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import re
+import shutil
 import sys
 import zlib
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 COPY = ROOT / "tests/compat/released-examples.txt"
+PROGRAMS = ROOT / "tests/support/examples"
 
 BLOCK = r"^```(?:rust|python)\b.*?^```\n"
 ENTRY = re.compile(rf"^## ([^\n]*) \((\w{{8}})\)\n\n(?:Upgrade step: ([^\n]+)\n\n)?({BLOCK})", re.DOTALL | re.MULTILINE)
@@ -38,6 +40,7 @@ def renew(version: str) -> None:
     found = list(entries())
     head = f"The {len(found)} examples of the manual of {version}. CONTRIBUTING.md says when one may change.\n"
     COPY.write_text("\n".join([head, *found]))
+    shutil.copyfile(PROGRAMS / "manual.rs", PROGRAMS / "released.rs")
 
 
 def violations(copy: str, changelog: str) -> Iterator[str]:

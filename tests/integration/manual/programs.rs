@@ -42,6 +42,23 @@ async fn the_service_of_the_tutorial_survives_the_loss_of_one_process() {
 }
 
 #[tokio::test]
+async fn the_programs_of_the_released_manual_run() {
+    let Some(mut shell) = Shell::open().await else { return };
+    let released = kontiki_launcher::programs::built("examples/released");
+    shell.add_hosts(3).await;
+    shell.line("export KONTIKI_SECRET=$(openssl rand -hex 32)").await;
+    shell.line(&format!("'{}'", released.display())).await;
+
+    shell.line(&format!("ln -s '{}' links; for id in 1 2 3; do ./links $id & done", released.display())).await;
+    for id in 1..=3 {
+        ready(&mut shell, id).await;
+    }
+    shell.line("curl --fail --silent -X PUT -d https://example.com/a 127.0.0.1:8081/home").await;
+    let said = shell.line("curl --fail --silent -w '%{redirect_url}\\n' 127.0.0.1:8083/home").await;
+    assert!(said.contains("https://example.com/a"), "{said}");
+}
+
+#[tokio::test]
 async fn the_shop_serves_orders_after_its_leader_is_killed() {
     let Some(mut shell) = Shell::open().await else { return };
     kontiki_launcher::programs::built("examples/shop");

@@ -1,5 +1,5 @@
-//! Extracts from the manual the code blocks that `manual.rs` names with `example!`, and from the client's sources the examples
-//! that `reference.rs` runs.
+//! Extracts from the manual the code blocks that `manual.rs` and `released.rs` name with `example!`, and from the client's sources
+//! the examples that `reference.rs` runs.
 #![allow(clippy::disallowed_methods, reason = "a build script reads its environment and writes files")]
 
 use std::error::Error;
@@ -10,7 +10,8 @@ use std::path::Path;
 const SIGNATURE: &str = "# async fn example(client: Client) -> Result<(), Error> {";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    extract_manual()?;
+    extract("manual", include_str!("manual.rs"), read)?;
+    extract("released", include_str!("released.rs"), released_page)?;
 
     let sources = "../../../crates/kontiki-client/src/client";
     println!("cargo:rerun-if-changed={sources}");
@@ -40,15 +41,29 @@ fn examples_below(path: &Path) -> Result<String, Box<dyn Error>> {
     Ok(examples)
 }
 
-fn extract_manual() -> Result<(), Box<dyn Error>> {
-    for call in include_str!("manual.rs").lines().filter_map(|line| line.trim().strip_prefix("example!(\"")) {
+/// Reads a file of the repository.
+fn read(file: &str) -> Result<String, Box<dyn Error>> {
+    let path = format!("../../../{file}");
+    println!("cargo:rerun-if-changed={path}");
+    Ok(fs::read_to_string(path).map_err(|error| format!("reading {file}: {error}"))?)
+}
+
+/// Returns the examples that a page had in the last release.
+fn released_page(page: &str) -> Result<String, Box<dyn Error>> {
+    let copy = read("tests/compat/released-examples.txt")?;
+    let heading = format!("{page}, example ");
+    Ok(copy.split("\n## ").filter(|entry| entry.starts_with(&heading)).collect())
+}
+
+/// Writes the blocks that a program's source names into the folder of that program.
+fn extract(program: &str, source: &str, text_of: impl Fn(&str) -> Result<String, Box<dyn Error>>) -> Result<(), Box<dyn Error>> {
+    for call in source.lines().filter_map(|line| line.trim().strip_prefix("example!(\"")) {
         let (page, number) = call.trim_end_matches(");").split_once("\", ").ok_or("example! takes a page and a number")?;
-        let path = format!("../../../{page}");
-        println!("cargo:rerun-if-changed={path}");
-        let text = fs::read_to_string(path).map_err(|error| format!("reading {page}: {error}"))?;
+        let text = text_of(page)?;
         let block = text.split("```rust,no_run\n").nth(number.parse()?).and_then(|rest| rest.split_once("```"));
-        let (code, _) = block.ok_or_else(|| format!("manual.rs names the `rust,no_run` block {number}, which {page} lacks"))?;
-        let folder = Path::new(&std::env::var("OUT_DIR")?).join(page);
+        let (code, _) =
+            block.ok_or_else(|| format!("{program}.rs names the `rust,no_run` block {number}, which {page} lacks"))?;
+        let folder = Path::new(&std::env::var("OUT_DIR")?).join(program).join(page);
         fs::create_dir_all(&folder)?;
         fs::write(folder.join(format!("{number}.rs")), code)?;
     }

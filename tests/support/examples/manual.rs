@@ -1,5 +1,7 @@
 //! The Rust examples of the manual that cannot run as doc tests, because they use fixed directories and addresses. They share
 //! one program, so that the store is linked once. `tests/integration/manual/programs.rs` runs it in a private network.
+//!
+//! `manual.rs` runs today's examples. `released.rs` is its copy from the last release, and runs that release's examples.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "applications with real files and sockets")]
 
 use std::os::unix::process::CommandExt as _;
@@ -8,7 +10,7 @@ use std::process::Command;
 /// Includes a page's `rust,no_run` block with this number, counted from 1. `build.rs` extracts it.
 macro_rules! example {
     ($page:literal, $number:literal) => {
-        include!(concat!(env!("OUT_DIR"), "/", $page, "/", $number, ".rs"));
+        include!(concat!(env!("OUT_DIR"), "/", env!("CARGO_CRATE_NAME"), "/", $page, "/", $number, ".rs"));
     };
 }
 
