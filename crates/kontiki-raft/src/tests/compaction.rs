@@ -212,7 +212,10 @@ async fn groups_that_cannot_be_trimmed_keep_their_entries_but_not_the_old_segmen
     drop((group, groups));
     cluster.crash(0).await;
     cluster.open(0).await;
-    assert_eq!(entries(cluster.groups(0)), before);
+    // A sole voter may elect itself, and so append an entry, before its mark stops it again.
+    for (after, before) in entries(cluster.groups(0)).iter().zip(&before) {
+        assert_eq!(after.get(..before.len()), Some(&before[..]));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
