@@ -69,6 +69,8 @@ class Deployment(Processes):
         self.own = self.reserve_address()
         self.environment |= {"KONTIKI_LISTEN": self.own, "KONTIKI_ENDPOINTS": self.own, "KONTIKI_TIMEOUT": "60s"}
         self.environment |= {"PATH": f"{PROGRAM.parent}:{os.environ['PATH']}", "ETCDCTL_COMMAND_TIMEOUT": "60s"}
+        # The recorded answers are those of this version.
+        self.environment["KONTIKI_ETCD_VERSION"] = "3.5.30"
 
     def local(self, text):
         """Replaces the manual's addresses and paths with this deployment's."""

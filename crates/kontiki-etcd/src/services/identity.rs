@@ -38,7 +38,8 @@ pub(super) enum Rules {
     Cluster,
     /// Those of etcd before 3.4.42, 3.5.28 and 3.6.9. Its clients may look for members before they log in.
     OlderEtcd,
-    Etcd,
+    /// Those of later versions. Before 3.5.32 and 3.6.12, only the role root may call `Status`.
+    Etcd { hides_status: bool },
 }
 
 impl Rules {
@@ -47,13 +48,14 @@ impl Rules {
         let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
         match numbers[..] {
             [3, 0..4, _] | [3, 4, 0..42] | [3, 5, 0..28] | [3, 6, 0..9] => Self::OlderEtcd,
-            _ => Self::Etcd,
+            [3, 4, _] | [3, 5, 0..32] | [3, 6, 0..12] => Self::Etcd { hides_status: true },
+            _ => Self::Etcd { hides_status: false },
         }
     }
 }
 
 /// What a method requires before its request is read.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Requires {
     Nothing,
     /// A token or a certificate, even if its user has no permission. The method runs with the node's own client.
@@ -68,8 +70,8 @@ impl Requires {
         match (method.rsplit('/').next().unwrap_or_default(), rules) {
             ("Authenticate", _) => Self::Nothing,
             _ if !has_auth => Self::User,
-            ("MemberList", Rules::Etcd) | ("Alarm", _) => Self::Identity,
-            ("Status" | "Compact", Rules::Etcd) | ("MemberAdd" | "MoveLeader", _) => Self::Admin,
+            ("MemberList", Rules::Etcd { .. }) | ("Status", Rules::Etcd { hides_status: false }) | ("Alarm", _) => Self::Identity,
+            ("Status" | "Compact", Rules::Etcd { .. }) | ("MemberAdd" | "MoveLeader", _) => Self::Admin,
             ("MemberList" | "Status", _) => Self::Nothing,
             (_, Rules::Cluster) => Self::User,
             ("Snapshot" | "HashKV", _) => Self::Admin,
@@ -164,6 +166,14 @@ mod tests {
     #[test]
     fn the_reported_version_selects_the_rules() {
         assert_eq!(["3.3.27", "3.4.41", "3.5.27", "3.6.8"].map(Rules::of_etcd), [Rules::OlderEtcd; 4]);
-        assert_eq!(["3.4.42", "3.5.28", "3.6.9", "3.7.0"].map(Rules::of_etcd), [Rules::Etcd; 4]);
+        assert!(["3.4.42", "3.5.28", "3.6.9", "3.7.0"].iter().all(|version| Rules::of_etcd(version) != Rules::OlderEtcd));
+    }
+
+    #[test]
+    fn status_requires_what_the_reported_version_does() {
+        let requires = |version| Requires::of("etcdserverpb.Maintenance/Status", true, Rules::of_etcd(version));
+        assert_eq!(["3.5.27", "3.6.8"].map(requires), [Requires::Nothing; 2]);
+        assert_eq!(["3.4.42", "3.5.28", "3.5.31", "3.6.11"].map(requires), [Requires::Admin; 4]);
+        assert_eq!(["3.5.32", "3.6.12", "3.7.0"].map(requires), [Requires::Identity; 3]);
     }
 }

@@ -121,7 +121,7 @@ pub(super) async fn time_to_live(
 pub(super) async fn leases(call: &Call, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
     let (revision, Body::Leases(all)) = call.query(Query::Leases, false).await? else { return Err(mixed_up()) };
     let everything = call.read_of(&KeyRange::all());
-    if call.identity.rules == Rules::Etcd && !call.caller.may(Need::Read(PartitionId::default(), &everything)) {
+    if matches!(call.identity.rules, Rules::Etcd { .. }) && !call.caller.may(Need::Read(PartitionId::default(), &everything)) {
         for some in all.chunks(LOOKUPS_AT_ONCE) {
             let lookups: Vec<_> = some.iter().map(|lease| keys_of(call, *lease)).collect();
             check_readable(call, &futures::future::try_join_all(lookups).await?.concat())?;

@@ -58,7 +58,7 @@ pub(super) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::Stat
 
 /// Reports the only supported alarm, which reflects the namespace's byte quota and clears automatically.
 pub(super) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
-    if request.action() != AlarmAction::Get && call.identity.has_auth && call.identity.rules == Rules::Etcd {
+    if request.action() != AlarmAction::Get && call.identity.has_auth && matches!(call.identity.rules, Rules::Etcd { .. }) {
         call.judge(Need::Admin)?;
     }
     if request.action() == AlarmAction::Activate && request.alarm() != AlarmType::None {
