@@ -275,7 +275,7 @@ fn from_details(status: &Status) -> Option<CallError> {
 }
 
 /// If this process aborted the handshake because it does not trust the node, returns the `Denied` error.
-fn untrusted(status: &Status) -> Option<CallError> {
+pub fn untrusted(status: &Status) -> Option<CallError> {
     let mut causes = std::iter::successors(status.source(), |error| (*error).source());
     let denied = causes.find_map(|error| error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref::<Denied>())?;
     Some(denied.clone().into())

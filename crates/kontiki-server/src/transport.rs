@@ -233,22 +233,18 @@ impl Peers {
         answer(to, within, client.open_replica(request)).await.map(drop)
     }
 
-    /// Asks a node for its fsync latency and the version of its access rules. Calls `refused` if that node rejects this one as
-    /// unauthenticated. `from_address` is this node's address, or empty if that node is known to be in the cluster.
+    /// Asks a node for its fsync latency and the version of its access rules. Calls `failed` with the status of a
+    /// failed call. `from_address` is this node's address, or empty if that node is known to be in the cluster.
     pub(crate) async fn ping(
         &self,
         own: &Identity,
         from_address: String,
         to: NodeId,
         within: Duration,
-        refused: impl FnOnce(),
+        failed: impl FnOnce(&Status),
     ) -> Result<v1::PingResponse, TransportError> {
         let mut client = self.client(to, Lane::Messages)?;
-        let call = client.ping(v1::PingRequest { from_address, ..ping_request(own, to) }).inspect_err(|status| {
-            if status.code() == Code::Unauthenticated {
-                refused();
-            }
-        });
+        let call = client.ping(v1::PingRequest { from_address, ..ping_request(own, to) }).inspect_err(failed);
 
         let sent_at = Instant::now();
         let answered = answer(to, within, call).await;

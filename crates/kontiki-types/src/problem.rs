@@ -95,7 +95,7 @@ pub struct NodeProblems {
 
 /// What a node's pings show about its link to another member.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerLink {
     /// How long ago the last answered ping was sent, if any was answered. `None` too if the last probe of the link has
@@ -111,6 +111,8 @@ pub struct PeerLink {
     pub blocks_connections: bool,
     /// Whether large pings are lost, although small ones are answered.
     pub drops_large_packets: bool,
+    /// Why one end refuses the other's credentials, if that is what fails the pings or the new connections.
+    pub refusal: Option<String>,
 }
 
 impl NodeProblems {

@@ -237,7 +237,7 @@ mod tests {
             link.answered_ago_ms = Some(ago_ms);
             link.slower_than_ms = slower_than_ms;
             let mut three = healthy(3);
-            three[1].own.as_mut().unwrap().links.insert(NodeId(3), link);
+            three[1].own.as_mut().unwrap().links.insert(NodeId(3), link.clone());
             assert_eq!(obstacle_among(&three, &[1]).is_none(), is_safe, "{link:?}");
         }
     }

@@ -68,13 +68,18 @@ impl Member {
         link.is_some_and(|link| link.is_one_way || link.blocks_connections)
     }
 
+    /// Returns why this member's connections to a peer fail, if the cause is the credentials of either.
+    pub(super) fn refusal_with(&self, peer: &Self) -> Option<&String> {
+        self.own.as_ref()?.links.get(&peer.info.id)?.refusal.as_ref()
+    }
+
     /// Returns the link from this member to another. Nothing is known about it unless both work.
     pub(super) fn link_to(&self, peer: &Self) -> PeerLink {
         let mut link = PeerLink::default();
         let (Some(from), Some(to)) = (self.working(), peer.working()) else { return link };
 
         if let Some(own) = self.own.as_ref().filter(|own| !own.links.is_empty()) {
-            link = own.links.get(&peer.info.id).copied().unwrap_or_default();
+            link = own.links.get(&peer.info.id).cloned().unwrap_or_default();
         } else {
             // An older release reports only the average, and none for a peer that it cannot connect to.
             link.is_broken = from.round_trips_us.get(&peer.info.id).is_none_or(|us| *us >= LOST_AVERAGE_US);

@@ -161,6 +161,7 @@ impl Health {
             |code, severity, summary: String, remedy: &str| problems.push(Problem::new(code, severity, summary, remedy));
         let status = match &node.status {
             Ok(status) => status,
+            Err(_) if self.of_refusals(node).is_some() => return problems,
             Err(_) if self.nodes.iter().any(|peer| peer.only_hears(node)) => {
                 let peers: Vec<_> = self.nodes.iter().filter(|peer| peer.only_hears(node)).map(|peer| peer.info.id).collect();
                 let summary = format!("{id} runs and reaches {}, but its own port accepts no connections", named(&peers));
@@ -226,12 +227,23 @@ impl Health {
         problems
     }
 
+    /// Names the members whose connections to this one fail because of credentials, and quotes the first one's reason.
+    fn of_refusals(&self, node: &Member) -> Option<Problem> {
+        let refusals = self.nodes.iter().filter_map(|peer| Some((peer.info.id, peer.refusal_with(node)?)));
+        let (peers, reasons): (Vec<_>, Vec<_>) = refusals.unzip();
+        let reason = reasons.first()?;
+
+        let summary = format!("{} runs, but {} cannot connect to it: {reason}", node.info.id, named(&peers));
+        let remedy = "give these nodes the same secret, or certificates from authorities that all of them trust";
+        Some(Problem::new(code::LINK_BROKEN, Warning, summary, remedy))
+    }
+
     /// Lists the working members that reach this one too slowly, or not at all.
     fn of_links_to(&self, node: &Member) -> Vec<Problem> {
         let id = node.info.id;
-        let peers = self.nodes.iter().filter(|peer| peer.info.id != id);
+        let peers = self.nodes.iter().filter(|peer| peer.info.id != id && peer.refusal_with(node).is_none());
         let links: Vec<_> = peers.map(|peer| (peer.info.id, peer.link_to(node))).collect();
-        let mut problems = Vec::new();
+        let mut problems = Vec::from_iter(self.of_refusals(node));
 
         let broken: Vec<_> = links.iter().filter(|(_, link)| link.is_broken).map(|(peer, _)| peer).collect();
         if !broken.is_empty() {

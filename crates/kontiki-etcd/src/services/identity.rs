@@ -39,7 +39,9 @@ pub(super) enum Rules {
     /// Those of etcd before 3.4.42, 3.5.28 and 3.6.9. Its clients may look for members before they log in.
     OlderEtcd,
     /// Those of later versions. Before 3.5.32 and 3.6.12, only the role root may call `Status`.
-    Etcd { hides_status: bool },
+    Etcd {
+        hides_status: bool,
+    },
 }
 
 impl Rules {

@@ -22,6 +22,7 @@ impl From<NodeProblems> for v1::ProblemsResponse {
             is_one_way: link.is_one_way,
             blocks_connections: link.blocks_connections,
             drops_large_packets: link.drops_large_packets,
+            refusal: link.refusal,
         });
         let election = |((PartitionId(partition_id), term), ago_ms)| v1::UnplannedElection { partition_id, term, ago_ms };
 
@@ -56,6 +57,7 @@ impl From<v1::ProblemsResponse> for NodeProblems {
             link.is_one_way = wire.is_one_way;
             link.blocks_connections = wire.blocks_connections;
             link.drops_large_packets = wire.drops_large_packets;
+            link.refusal = wire.refusal;
             (NodeId(wire.node_id), link)
         });
         let elections = response.elections.into_iter().map(|wire| ((PartitionId(wire.partition_id), wire.term), wire.ago_ms));

@@ -6740,12 +6740,12 @@ pub struct ProblemsResponse {
     pub certificate_due_ms: ::core::option::Option<u64>,
 }
 /// What a node's pings show about its link to another member.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerLink {
     /// The other member.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// How long ago the last answered ping was sent. Absent if none was answered, or if one of the last two fields is set.
+    /// How long ago the last answered ping was sent. Absent if none was answered, or if the last probe of the link has failed.
     #[prost(uint64, optional, tag = "2")]
     pub answered_ago_ms: ::core::option::Option<u64>,
     /// Whether all pings have failed for some seconds.
@@ -6763,6 +6763,9 @@ pub struct PeerLink {
     /// Whether large pings are lost, although small ones are answered.
     #[prost(bool, tag = "7")]
     pub drops_large_packets: bool,
+    /// Why one end refuses the other's credentials, if that is what fails the pings or the new connections.
+    #[prost(string, optional, tag = "8")]
+    pub refusal: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// An election that replaced a leader which had not handed over.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -111,6 +111,8 @@ struct Peer {
     condition: Option<Condition>,
     /// Why it does not accept this node's certificate as a node certificate.
     distrust: Option<String>,
+    /// Why credentials were refused, if that has failed the last ping or probe to fail.
+    refusal: Option<String>,
     pings: Pings,
 }
 
@@ -152,6 +154,7 @@ impl Peer {
         let defect = self.defect().filter(|_| !self.is_broken());
         link.blocks_connections = defect == Some(Defect::BlocksConnections);
         link.drops_large_packets = defect == Some(Defect::DropsLargePackets);
+        link.refusal = self.refusal.clone().filter(|_| link.is_broken || link.blocks_connections);
         link
     }
 }
@@ -219,6 +222,13 @@ impl KnownPeers {
                 tracing::warn!(by = %peer, "a member does not recognize this node's certificate as a node certificate: {why}");
             }
             record.distrust = why.cloned();
+        }
+    }
+
+    /// Records why credentials were refused in a failed ping or probe, or `None` if it failed for another reason.
+    pub(crate) fn note_refusal(&self, peer: NodeId, why: Option<String>) {
+        if let Some(record) = self.peers.lock().get_mut(&peer) {
+            record.refusal = why;
         }
     }
 
@@ -383,6 +393,21 @@ mod tests {
             sustained_ms.push(peers.sustained_round_trips_us().get(&PEER).map(|us| us / 1000));
         }
         assert_eq!(sustained_ms, [None, None, Some(1), None, None, None, Some(70)]);
+    }
+
+    #[test]
+    fn a_refusal_is_reported_while_it_fails_the_link() {
+        let peers = KnownPeers::default();
+        let note = |answered| peers.note(PEER, Instant::now(), answered, REQUEST_TIMEOUT);
+        let refusal = || peers.report()[&PEER].refusal.clone();
+        for _ in 0..FAILURES_MIN {
+            note(Err(TransportError::Unreachable("x".into())));
+            peers.note_refusal(PEER, Some("not trusted".into()));
+        }
+        assert_eq!(refusal().as_deref(), Some("not trusted"));
+
+        note(Ok(()));
+        assert_eq!(refusal(), None);
     }
 
     #[test]

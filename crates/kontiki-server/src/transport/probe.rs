@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use kontiki_client::{Activity, Dial, Http2, Io, KeepAlive, Monitored, unless_stalled};
 use kontiki_proto::v1;
 use kontiki_proto::v1::peer_client::PeerClient;
-use kontiki_types::NodeId;
+use kontiki_types::{Denied, NodeId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
@@ -41,7 +41,9 @@ impl Disrupted {
 pub(crate) enum Probed {
     Sound,
     Defective(Defect),
-    /// It failed for a reason that says nothing about the network, such as a busy peer or a refused certificate.
+    /// This node has refused the peer's credentials, for this reason.
+    Refused(String),
+    /// It failed for a reason that says nothing about the link, such as a busy peer.
     Inconclusive,
 }
 
@@ -49,8 +51,8 @@ pub(crate) enum Probed {
 pub(super) async fn run(dial: &dyn Dial, addr: String, ping: v1::PingRequest, keep_alive: KeepAlive, within: Duration) -> Probed {
     let io = match timeout(within, dial.dial(addr.clone())).await {
         Ok(Ok(io)) => io,
-        Ok(Err(error)) if !is_blocked(&error) => return Probed::Inconclusive,
-        _ => return Probed::Defective(Defect::BlocksConnections),
+        Ok(Err(error)) => return of_failed_dial(&error),
+        Err(_) => return Probed::Defective(Defect::BlocksConnections),
     };
 
     let activity = Arc::<Activity>::default();
@@ -74,10 +76,17 @@ pub(super) async fn run(dial: &dyn Dial, addr: String, ping: v1::PingRequest, ke
     }
 }
 
-/// Returns whether a connection has failed in one of the ways in which a firewall rejects it.
-fn is_blocked(error: &io::Error) -> bool {
+/// Tells a refused handshake from the ways in which a firewall rejects a connection.
+fn of_failed_dial(error: &io::Error) -> Probed {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, PermissionDenied, TimedOut};
-    matches!(error.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | PermissionDenied | TimedOut)
+    let denied = error.get_ref().and_then(|cause| cause.downcast_ref::<Denied>());
+    match (error.kind(), denied) {
+        (PermissionDenied, Some(denied)) => Probed::Refused(denied.message.clone()),
+        (ConnectionRefused | HostUnreachable | NetworkUnreachable | PermissionDenied | TimedOut, _) => {
+            Probed::Defective(Defect::BlocksConnections)
+        }
+        _ => Probed::Inconclusive,
+    }
 }
 
 /// Returns a channel that uses this connection, and never opens another.
@@ -88,4 +97,18 @@ fn channel(addr: &str, io: Box<dyn Io>, keep_alive: KeepAlive) -> Option<Channel
         std::future::ready(unused.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
     });
     Some(endpoint.connect_with_connector_lazy(connector))
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_types::Denial;
+
+    use super::*;
+
+    #[test]
+    fn a_refused_certificate_is_told_from_a_firewall() {
+        let refused = io::Error::new(io::ErrorKind::PermissionDenied, Denial::UntrustedNode.because("it is not trusted"));
+        assert!(matches!(of_failed_dial(&refused), Probed::Refused(why) if why == "it is not trusted"));
+        assert!(matches!(of_failed_dial(&io::ErrorKind::PermissionDenied.into()), Probed::Defective(Defect::BlocksConnections)));
+    }
 }

@@ -10,6 +10,7 @@ use futures::future::join_all;
 use kontiki_types::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 
+use crate::state::peers::Defect;
 use crate::state::{KnownPeers, Network, OwnIdentity};
 use crate::transport::Peers;
 use crate::transport::probe::Probed;
@@ -34,10 +35,12 @@ pub(crate) async fn run(peers: Arc<KnownPeers>, own: Arc<OwnIdentity>, network: 
 }
 
 async fn probe(peers: &KnownPeers, own: &OwnIdentity, network: &Network, transport: &Peers, peer: NodeId) {
-    let defect = match transport.probe(own.identity(), peer, network.allow(STEP_TIMEOUT, 3)).await {
-        Probed::Sound => None,
-        Probed::Defective(defect) => Some(defect),
+    let (defect, refusal) = match transport.probe(own.identity(), peer, network.allow(STEP_TIMEOUT, 3)).await {
+        Probed::Sound => (None, None),
+        Probed::Defective(defect) => (Some(defect), None),
+        Probed::Refused(why) => (Some(Defect::BlocksConnections), Some(why)),
         Probed::Inconclusive => return,
     };
     peers.note_probe(peer, defect);
+    peers.note_refusal(peer, refusal);
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_types::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
+use tonic::{Code, Status};
 
 use crate::cluster::access::rules;
 use crate::state::peers::{Condition, REQUEST_TIMEOUT};
@@ -30,6 +31,14 @@ pub(crate) fn arrives_within(lease: Duration) -> Duration {
 /// A leader must renew its lease before it ends, so a round trip may take only a part of it.
 fn slow_after(lease: Duration) -> Duration {
     lease * 2 / 3
+}
+
+/// Returns why a ping has failed, if one end has refused the other's credentials.
+fn refusal_in(status: &Status) -> Option<String> {
+    match kontiki_proto::error::untrusted(status) {
+        Some(error) => Some(error.to_string()),
+        None => matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied).then(|| status.message().to_owned()),
+    }
 }
 
 /// Pings the other members until the node stops. `lease` is Raft's leader lease.
@@ -52,14 +61,22 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
         let asked = join_all(others.iter().map(|node| async {
             let own_addr = if has_answered.get(node) == Some(&true) { String::new() } else { this.own.info().addr };
             let since = Instant::now();
-            // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
-            let answered = transport
-                .ping(this.own.identity(), own_addr, *node, REQUEST_TIMEOUT.max(slow_after), || this.access.end_plaintext())
-                .await;
+            let mut refusal = None;
+            let failed = |status: &Status| {
+                // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
+                if status.code() == Code::Unauthenticated {
+                    this.access.end_plaintext();
+                }
+                refusal = refusal_in(status);
+            };
+            let answered = transport.ping(this.own.identity(), own_addr, *node, REQUEST_TIMEOUT.max(slow_after), failed).await;
             let answer = answered.as_ref().ok().cloned();
             this.peers.note(*node, since, answered.map(drop), slow_after);
 
-            let Some(answer) = answer else { return ((*node, 0), None) };
+            let Some(answer) = answer else {
+                this.peers.note_refusal(*node, refusal);
+                return ((*node, 0), None);
+            };
             rules::hear(&this.access, &answer, since);
             this.peers.note_distrust(*node, answer.distrust.as_ref());
             this.peers.note_unreached(this.node, *node, answer.unreached_node_ids.into_iter().map(NodeId).collect());
