@@ -62,8 +62,7 @@ impl Restore {
         self
     }
 
-    /// Chooses the backup with this name, which is the last component of its location. A time that is given too applies only if
-    /// no backup has the name.
+    /// Chooses the backup with this name, which is the last component of its location, whatever time is given.
     pub fn named(mut self, name: impl Into<String>) -> Self {
         self.wanted.name = Some(name.into());
         self

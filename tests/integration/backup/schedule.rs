@@ -91,7 +91,9 @@ async fn a_server_takes_backups_that_are_listed_and_restored_by_their_time() {
     assert!(said.err.contains("the newest backup at or before"), "{}", said.err);
     let restored = json(said);
     assert_eq!((&restored["rows"], &restored["backup"]), (&serde_json::json!(1), &found[0]["directory"]));
-    run(&cluster, "restore --from backups --at 2001-01-01 --data new").await.expect_failure(2, &["its backups range from"]);
+    run(&cluster, "restore --from backups --at 2001-01-01T00:00:00Z --data new")
+        .await
+        .expect_failure(2, &["its backups range from"]);
 
     let [name, history] = ["directory", "history"].map(|field| found[1][field].as_str().expect("listed"));
     assert_eq!(

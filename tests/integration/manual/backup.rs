@@ -43,7 +43,7 @@ async fn a_backup_is_made_and_restored() {
     shell.line("kontiki put drill/late 'in none'").await;
     end_all(&mut shell).await;
 
-    let said = shell.paste_with(blocks::POINT_IN_TIME, &[("yesterday", "2099-01-05T14:30:00Z")]).await;
+    let said = shell.paste_with(blocks::POINT_IN_TIME, &[("1 day ago", "2099-01-05T14:30:00Z")]).await;
     assert!(said.lines().any(|line| line.contains("the newest backup") && line.contains("/backups/0230")), "{said}");
     shell.line("rm -r ./var/lib").await;
 

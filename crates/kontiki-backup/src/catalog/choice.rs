@@ -81,15 +81,14 @@ impl Choice {
             let is_allowed = |one: &&Found| {
                 wanted.history.is_none() || all.iter().flat_map(|history| &history.members).any(|own| own.found.dir == one.dir)
             };
-            if let Some(one) = found.iter().filter(is_named).find(is_allowed) {
-                self.notes.push(format!("the backup with that name is {}", one.dir));
-                return Ok(one.dir.clone());
-            } else if wanted.at_ms.is_none() {
+            let Some(one) = found.iter().filter(is_named).find(is_allowed) else {
                 return Err(usage(format!(
                     "{location} holds no backup named `{name}`; give --at a name from `kontiki backup list`, a time such as \
                      2026-01-05T02:30:00Z or \"1 hour ago\", or latest"
                 )));
-            }
+            };
+            self.notes.push(format!("the backup with that name is {}", one.dir));
+            return Ok(one.dir.clone());
         }
 
         all.iter_mut().for_each(|history| history.members.retain(|member| member.manifest.version > Version::ZERO));
@@ -112,7 +111,6 @@ impl Choice {
         let name = name_of(chosen);
         let at_ms = self.moment.at_ms;
         let of_cluster = format!("Z-full-{:08x}-", crc32fast::hash(&chosen.manifest.cluster.0));
-        let time = show_time(at_ms);
         for (at, other) in found.iter().enumerate().filter(|(at, _)| *at != chosen.at) {
             let dir = &other.dir;
             let why = other.problem.as_deref().unwrap_or_default();
@@ -132,10 +130,6 @@ impl Choice {
                     return Err(bad_file(format!("{dir} {what}, and cannot be read ({why}); to pass over it, give --at {name}")));
                 }
                 self.notes.push(format!("{dir} is skipped: {why}"));
-            }
-
-            if time.strip_suffix("T00:00:00.000Z") == Some(other.name.as_str()) {
-                self.notes.push(format!("a date means the start of that day; for the backup {dir}, give --at {}/", other.name));
             }
         }
 
@@ -295,7 +289,7 @@ fn is_called(dir: &Location, name: &str) -> bool {
     dir.path.file_name() == Path::new(name).file_name() && (Path::new(&dir.to_string()).ends_with(name) || is_same())
 }
 
-/// Returns the value of `--at` that selects a backup. The slash keeps a name such as `2026-01-05` from being read as a time.
+/// Returns the value of `--at` that selects a backup. The slash keeps a name such as `latest` from being read as a time.
 fn name_of(member: &Member<'_>) -> String {
     format!("{}/", member.found.dir.path.file_name().unwrap_or_default().to_string_lossy())
 }

@@ -68,7 +68,7 @@ pub struct VerifyArgs {
 #[derive(Debug, Args)]
 pub struct ChoiceArgs {
     /// Choose the newest backup at or before this time, among the backups in the location or in its chain: 2026-01-05T02:30:00Z,
-    /// "2026-01-05 03:30+01:00", "1 hour ago", latest, or the name of a backup. A time without a zone is in UTC
+    /// 2026-01-05T03:30:00+01:00, "1 hour ago", latest, or the name of a backup
     #[arg(long, value_name = "TIME", value_parser = times::at)]
     pub at: Option<times::At>,
     /// Choose among the backups of this history, or of the cluster with this id; `kontiki backup list` shows both

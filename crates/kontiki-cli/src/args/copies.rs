@@ -30,7 +30,7 @@ pub fn source(from: TypedLocation, bases: Vec<TypedLocation>, choice: ChoiceArgs
     let from = match choice.at {
         None => from,
         Some(At::Time(time)) => from.at(time),
-        Some(At::Name(name, time)) => time.into_iter().fold(from.named(name), kontiki_backup::Restore::at),
+        Some(At::Name(name)) => from.named(name),
         Some(At::Latest) => from.latest(),
     };
     bases.into_iter().try_fold(from, |from, base| Ok(from.base(base.location()?)))
