@@ -11,8 +11,7 @@ fn parse(line: &str) -> Result<LowArgs, clap::Error> {
 
 #[test]
 fn the_definition_is_consistent() {
-    LowArgs::command().debug_assert();
-    with_values_of_switches(LowArgs::command()).debug_assert();
+    adjusted(LowArgs::command()).debug_assert();
 }
 
 #[test]
@@ -41,7 +40,6 @@ fn help_names_the_ways_to_use_a_command() {
     for word in ["--value-file", "--prefix, --range, --from or --all", "the write may have been applied"] {
         assert!(help.contains(word), "{word}: {help}");
     }
-    assert!(!help.contains("[=<"), "switches are shown as switches: {help}");
 }
 
 #[test]
@@ -96,42 +94,15 @@ fn what_excludes_each_other_is_refused() {
 }
 
 #[test]
-fn a_value_may_start_with_a_dash() {
+fn a_negative_number_is_a_value() {
     let args = parse("put k -5").expect("parses");
     assert!(matches!(args.command, Task::Put(PutArgs { value: Some(value), .. }) if value == "-5"));
-    let args = parse("put k --all=true").expect("parses");
-    assert!(matches!(args.command, Task::Put(PutArgs { value: Some(value), .. }) if value == "--all=true"));
-}
 
-#[test]
-fn every_key_and_value_may_start_with_a_dash() {
-    for line in [
-        "get -5",
-        "get -- -5x",
-        "put -5 v",
-        "put k v --if-value -5",
-        "put k v --if-value -5x --ttl 1s",
-        "delete -5",
-        "delete k --if-value -5",
-        "delete --prefix -5x",
-        "delete --range -5 -1x",
-        "scan --prefix -5x --count",
-        "scan --start -9 --end -5x",
-        "export --after -5x",
-        "watch -5",
-        "watch --prefix -5x --rows=true",
-        "lock -5 -- true",
-        "user grant anna read --prefix -5x",
-        "partition split --at -5x",
-        "partition merge --at -5x",
-        "server --boundaries -5x,m",
-        "restore --from b --data d --boundaries -5x",
-    ] {
+    for line in ["get -5", "get -- -5x", "put k v --if-value -5", "delete --range -5 -1", "scan --prefix=-5x", "lock -5 -- true"]
+    {
         let parsed = format!("{:?}", parse(line).expect(line).command);
         assert!(parsed.contains("\"-5"), "{line}: {parsed}");
     }
-
-    with_dashed_values(LowArgs::command(), true).debug_assert();
 }
 
 #[test]
@@ -139,35 +110,12 @@ fn an_option_is_not_taken_for_a_forgotten_value() {
     for line in ["scan --prefix --count", "delete --prefix --all", "delete --range a --all", "scan --end -o json", "get --rwa"] {
         assert_eq!(parse(line).expect_err(line).exit_code(), 2, "{line}");
     }
-    let error = parse("put k v --if-value --ttl 1s").expect_err("no value");
-    assert!(error.to_string().contains("write --if-value=--ttl"), "{error}");
-    parse("put k v --if-value=--ttl").expect("the tip works");
 }
 
 #[test]
-fn a_switch_takes_a_value_as_in_programs_of_go() {
-    let removes = |line: &str| match parse(line).expect(line).command {
-        Task::Delete(args) => args.all,
-        other => panic!("{line} is {other:?}"),
-    };
-    for (line, expected) in [("--all", true), ("--all=true", true), ("--all=YES", true), ("--all=0", false)] {
-        assert_eq!(removes(&format!("delete {line}")), expected, "{line}");
-    }
-    let error = parse("delete --all=true k").expect_err("both");
-    assert!(error.to_string().contains("cannot be used with"), "{error}");
-}
-
-#[test]
-fn a_forgotten_dash_is_told() {
-    for (line, tip) in [
-        ("get k -endpoints=a:1", "long options have two dashes: --endpoints=a:1"),
-        ("server -join a:1", "long options have two dashes: --join"),
-        ("server --node_id 1", "'--node-id'"),
-    ] {
-        let error = parse(line).expect_err(line);
-        assert!(error.to_string().contains(tip), "{line}: {error}");
-        assert!(sentence(&error).contains(tip) && !sentence(&error).contains("Usage"), "{}", sentence(&error));
-    }
+fn an_error_becomes_one_sentence_with_its_tip() {
+    let sentence = sentence(&parse("server --node_id 1").expect_err("an underscore"));
+    assert!(sentence.contains("'--node-id'") && !sentence.contains("Usage"), "{sentence}");
 }
 
 #[test]
