@@ -7,7 +7,6 @@
 //! ```
 
 mod otlp;
-mod otlp_http;
 mod propagator;
 mod queue;
 mod sampling;
@@ -40,14 +39,23 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// of traces, if the settings of a `server` name a collector.
 pub fn start(filter: &str, format: LogFormat, never_blocks: bool, server: Option<&ServerSettings>) -> Result<(), Failure> {
     let filter = parse(filter)?;
-    let traces = server.map(otlp::start).transpose()?.flatten();
+    let (traces, untraced) = match server.map_or(Ok(None), otlp::start) {
+        Ok(traces) => (traces, None),
+        Err(why) => (None, Some(why)),
+    };
+
     let queue = if never_blocks { Queue::start(io::stderr(), lost).ok() } else { None };
     let writer = match queue.map(|queue| QUEUE.get_or_init(|| queue)) {
         Some(queue) => BoxMakeWriter::new(move || queue.clone()),
         None => BoxMakeWriter::new(io::stderr),
     };
     let started = subscriber(lines(format, writer, io::stderr().is_terminal()), filter, traces).try_init();
-    started.map_err(|error| Failure::internal(format!("logging could not be started: {error}")))
+    started.map_err(|error| Failure::internal(format!("logging could not be started: {error}")))?;
+
+    if let Some(why) = untraced {
+        tracing::warn!("no traces are sent: {why}");
+    }
+    Ok(())
 }
 
 /// Parses a log filter. The filter always excludes the spans used for tracing, which would otherwise appear as the context of log

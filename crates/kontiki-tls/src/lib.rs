@@ -20,7 +20,7 @@
 //! ```
 //!
 //! **Invariant:** no other crate uses rustls, aws-lc-rs or rcgen. Each configuration is given its crypto provider
-//! explicitly, so the host process's default provider is never set.
+//! explicitly, so a host's default provider is never set.
 
 mod certificates;
 mod chain;
@@ -45,6 +45,7 @@ pub use https::https_client;
 #[cfg(feature = "system-roots")]
 pub use https::{https_client_of_system, https_client_trusting_nobody};
 pub use issue::{Issued, NODE_HOST, authority_id};
+pub use provider::install_default_provider;
 pub use secret::{Secret, is_same_secret};
 pub use tls::Tls;
 pub use token::UserToken;

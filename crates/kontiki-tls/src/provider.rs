@@ -29,6 +29,12 @@ pub(crate) fn provider() -> Result<Arc<CryptoProvider>, Error> {
     })
 }
 
+/// Makes the provider the default of the process, unless it has one. Only a program may do so, for libraries that take no other.
+pub fn install_default_provider() -> Result<(), Error> {
+    let _already_installed = CryptoProvider::clone(&*provider()?).install_default();
+    Ok(())
+}
+
 #[allow(unreachable_code, reason = "which choices exist depends on the build")]
 fn built_in() -> Option<CryptoProvider> {
     #[cfg(all(any(test, not(feature = "aws-lc-rs")), any(target_arch = "x86_64", target_arch = "aarch64")))]

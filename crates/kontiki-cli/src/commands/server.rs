@@ -78,13 +78,11 @@ fn excessive_memory(settings: &ServerSettings) -> Option<Problem> {
     (given > existing).then(|| Problem::new("bad-setting", Severity::Warning, summary, "lower --memory, or leave it out"))
 }
 
-/// Logs where traces are sent, or warns that `--trace-ratio` has no effect without a collector.
-fn announce_traces(diagnostics: &Diagnostics) {
+/// Warns of settings for traces that have no effect.
+fn warn_of_traces(diagnostics: &Diagnostics) {
     diagnostics.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    match (&diagnostics.export, diagnostics.trace_ratio) {
-        (Some(export), _) => tracing::info!("traces are sent to http://{}", export.destination.address),
-        (None, Some(_)) => tracing::warn!("--trace-ratio has no effect without --otlp, which names the collector"),
-        (None, None) => {}
+    if diagnostics.export.is_none() && diagnostics.trace_ratio.is_some() {
+        tracing::warn!("--trace-ratio has no effect without --otlp, which names the collector");
     }
 }
 
@@ -186,7 +184,7 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     systemd.send("STATUS=opening the data directory, or waiting to join a cluster");
     settings.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
     ignored_settings::variables();
-    announce_traces(&settings.diagnostics);
+    warn_of_traces(&settings.diagnostics);
     let replicas = settings.replicas;
     let is_partitioned = settings.partitioning.is_some();
     let Credentials { secret, certificates, node_names, token: _ } = settings.credentials.load()?;

@@ -10,76 +10,83 @@ use std::time::{Duration, Instant};
 
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
-use opentelemetry_otlp::tonic_types::metadata::MetadataMap;
-use opentelemetry_otlp::{WithExportConfig as _, WithTonicConfig as _};
+use opentelemetry_otlp::{ExporterBuildError, Protocol, WithExportConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider, SpanData, SpanExporter};
+use opentelemetry_sdk::resource::{EnvResourceDetector, SdkProvidedResourceDetector};
+use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, SpanData, SpanExporter};
 use tokio::runtime::Runtime;
 
-use super::otlp_http::HttpExporter;
 use super::propagator::TraceContext;
 use super::sampling::Traces;
-use crate::failure::Failure;
-use crate::settings::{ServerSettings, TraceExport};
+use crate::settings::ServerSettings;
+use crate::values::addresses;
 
+/// The usual port of OTLP over HTTP.
+const HTTP_PORT: u16 = 4318;
 /// How long the program waits at exit for the last spans to be exported.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum interval between two warnings about the collector.
 const WARN_EVERY: Duration = Duration::from_secs(600);
 
-/// The export, if it has been started. Its runtime is never shut down, because an export in progress would then panic.
-static EXPORT: OnceLock<(SdkTracerProvider, Runtime)> = OnceLock::new();
+/// The export, if it has been started.
+static EXPORT: OnceLock<SdkTracerProvider> = OnceLock::new();
 
-/// Starts the export if the settings name a collector. The connection is made when the first spans are sent.
-pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, Failure> {
+/// Starts the export if the settings ask for one, or says why it cannot start. The connection is made when the first spans are sent.
+pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, String> {
     let Some(export) = &settings.diagnostics.export else { return Ok(None) };
+    kontiki_tls::install_default_provider().map_err(|error| error.to_string())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("otlp").enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::file("starting the export of traces", &error))?;
-    let processor = {
-        let _entered = runtime.enter();
-        match &export.destination.http_path {
-            Some(path) => in_batches(export, HttpExporter::new(export, path)),
-            None => in_batches(export, grpc_exporter(export)?),
-        }
-    };
+    // The runtime is never shut down, because an export in progress would then panic.
+    let runtime = Box::leak(Box::new(runtime.map_err(|error| error.to_string())?));
 
-    let resource = Resource::builder_empty().with_service_name("kontiki").with_attributes([
-        KeyValue::new("service.version", env!("PROGRAM_VERSION")),
-        KeyValue::new("service.instance.id", settings.address().to_owned()),
-    ]);
-    let resource = resource.with_attributes(export.resource.clone().into_iter().map(|(key, value)| KeyValue::new(key, value)));
+    let exporter = exporter(export.collector.as_deref(), runtime).map_err(|error| match error {
+        // The library's message quotes the endpoint, which may hold credentials.
+        ExporterBuildError::InvalidConfiguration(_) => {
+            "the endpoint is not a URL such as http://HOST:4318, or asks for gRPC with TLS, which only http/protobuf has"
+                .to_owned()
+        }
+        other => other.to_string(),
+    })?;
     let provider = SdkTracerProvider::builder()
         // Every span that arrives here has been sampled already.
         .with_sampler(Sampler::AlwaysOn)
-        .with_resource(resource.build())
-        .with_span_processor(processor)
+        .with_resource(resource(settings))
+        .with_batch_exporter(Collector { exporter, warned_at: Mutex::default() })
         .build();
 
-    let (provider, _) = EXPORT.get_or_init(|| (provider, runtime));
+    let provider = EXPORT.get_or_init(|| provider);
     kontiki::set_propagator(TraceContext);
     Ok(Some(Traces { tracer: provider.tracer("kontiki"), ratio: export.ratio }))
 }
 
-fn grpc_exporter(export: &TraceExport) -> Result<opentelemetry_otlp::SpanExporter, Failure> {
-    let url = format!("http://{}", export.destination.address);
-    let exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_endpoint(&url).with_timeout(export.timeout);
-    let exporter = exporter.with_metadata(MetadataMap::from_headers(export.headers.clone())).build();
-    exporter.map_err(|error| Failure::config(format!("traces cannot be sent to {url}: {error}")))
+/// Creates the exporter for the collector of `--otlp`, or else for that of the variables.
+fn exporter(collector: Option<&str>, runtime: &Runtime) -> Result<opentelemetry_otlp::SpanExporter, ExporterBuildError> {
+    let _entered = runtime.enter();
+    let builder = opentelemetry_otlp::SpanExporter::builder();
+    match collector {
+        None => builder.build(),
+        Some(address) if addresses::port_of(address) == Some(HTTP_PORT) => {
+            builder.with_http().with_protocol(Protocol::HttpBinary).with_endpoint(format!("http://{address}/v1/traces")).build()
+        }
+        Some(address) => builder.with_tonic().with_protocol(Protocol::Grpc).with_endpoint(format!("http://{address}")).build(),
+    }
 }
 
-fn in_batches(export: &TraceExport, exporter: impl SpanExporter + 'static) -> BatchSpanProcessor {
-    let batches = BatchConfigBuilder::default()
-        .with_max_queue_size(export.queued_spans_max)
-        .with_max_export_batch_size(export.batch_spans_max)
-        .with_scheduled_delay(export.batch_delay);
-    let collector = Collector { exporter, url: format!("http://{}", export.destination.address), warned_at: Mutex::default() };
-    BatchSpanProcessor::builder(collector).with_batch_config(batches.build()).build()
+/// Describes the node. The variables take precedence.
+fn resource(settings: &ServerSettings) -> Resource {
+    let own = Resource::builder_empty().with_service_name("kontiki").with_attributes([
+        KeyValue::new("service.version", env!("PROGRAM_VERSION")),
+        KeyValue::new("service.instance.id", settings.address().to_owned()),
+    ]);
+    let resource = own.with_detector(Box::new(EnvResourceDetector::new()));
+    let is_named = std::env::var_os("OTEL_SERVICE_NAME").is_some_and(|name| !name.is_empty());
+    if is_named { resource.with_detector(Box::new(SdkProvidedResourceDetector)).build() } else { resource.build() }
 }
 
 /// Waits a bounded time for queued spans to be exported.
 pub fn finish() {
-    if let Some((provider, _)) = EXPORT.get() {
+    if let Some(provider) = EXPORT.get() {
         // Ignore a failure, which loses only the last spans.
         let _ = provider.shutdown_with_timeout(EXPORT_TIMEOUT);
     }
@@ -89,7 +96,6 @@ pub fn finish() {
 #[derive(Debug)]
 struct Collector<E> {
     exporter: E,
-    url: String,
     warned_at: Mutex<Option<Instant>>,
 }
 
@@ -99,7 +105,7 @@ impl<E: SpanExporter> SpanExporter for Collector<E> {
             let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
             if warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
                 *warned_at = Some(Instant::now());
-                tracing::warn!(%error, "spans are lost, because no collector accepts them at {}; calls are not affected", self.url);
+                tracing::warn!(%error, "spans are lost, because no collector accepts them; calls are not affected");
             }
         })
     }

@@ -36,7 +36,7 @@ impl Diagnostics {
         let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
         let otlp = read(one("otlp", &args.otlp, &file.otlp), collector)?;
         let trace_ratio = read(one("trace_ratio", &args.trace_ratio, &file.trace_ratio), ratio)?;
-        let (export, warnings) = otel::export(otlp.as_deref(), trace_ratio, &variable);
+        let (export, warnings) = otel::export(otlp, trace_ratio, &variable);
         Ok(Self {
             slow_call: read(one("slow_call", &args.slow_call, &file.slow_call), time_or_off)?,
             check_period: read(one("check_period", &args.check_period, &file.check_period), check_period)?,
@@ -61,10 +61,9 @@ fn check_period(typed: &str) -> Result<Duration, String> {
 
 fn collector(typed: &str) -> Result<String, String> {
     if addresses::asks_for_tls(typed) {
-        return Err(format!(
-            "traces are sent without TLS; run a collector on this machine that forwards them with TLS, and give its address, such \
-             as http://127.0.0.1:{OTLP_PORT}"
-        ));
+        return Err(
+            "this option sends traces without TLS; give an https:// URL in OTEL_EXPORTER_OTLP_ENDPOINT instead".to_owned()
+        );
     }
     addresses::called(typed, Some(OTLP_PORT))
         .map_err(|why| format!("{why} (a collector usually receives OTLP/gRPC at http://HOST:{OTLP_PORT})"))

@@ -152,7 +152,7 @@ const CASES: &[Case] = &[
     Case {
         name: "otlp",
         forms: &["otel", "otel:4317", "http://otel:4317/", "'http://otel'"],
-        actual: |s| s.diagnostics.export.clone().map(|export| export.destination.address).unwrap_or_default(),
+        actual: |s| s.diagnostics.export.clone().and_then(|export| export.collector).unwrap_or_default(),
         expected: "otel:4317",
     },
     Case {

@@ -82,7 +82,7 @@ async fn bad_options_are_refused_before_anything_starts() {
     for (option, value, words) in [
         ("--slow-call", "soon", "--slow-call is `soon`: give a number with a unit, such as 500ms, 10s or 1m30s, or off"),
         ("--trace-ratio", "5", "--trace-ratio is `5`: give a number from 0 to 1"),
-        ("--otlp", &format!("https://{collector}"), "traces are sent without TLS; run a collector on this machine"),
+        ("--otlp", &format!("https://{collector}"), "give an https:// URL in OTEL_EXPORTER_OTLP_ENDPOINT"),
         ("--otlp", &format!("http://{collector}/v1/traces"), "OTLP/gRPC"),
         ("--explain", "--slow-call=1s", "--explain works with get, put"),
     ] {

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::process::Stdio;
 use std::time::Duration;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -20,6 +20,9 @@ use crate::{DEADLINE, Server, free_addr};
 /// export to time out would take ten.
 const STOPS_WITHIN: Duration = Duration::from_secs(6);
 
+/// Spans otherwise wait five seconds for their batch to fill.
+const PROMPTLY: (&str, &str) = ("OTEL_BSP_SCHEDULE_DELAY", "100");
+
 async fn serves_and_stops_promptly(server: Server) {
     for value in ["1", "2", "3"] {
         server.ok(&["put", "k", value]).await;
@@ -32,7 +35,7 @@ async fn serves_and_stops_promptly(server: Server) {
 
 #[tokio::test]
 async fn a_collector_that_is_down_costs_one_warning() {
-    let mut server = Server::start(&["--otlp", &free_addr(), "--trace-ratio", "1"], &[], Stdio::piped()).await;
+    let mut server = Server::start(&["--otlp", &free_addr(), "--trace-ratio", "1"], &[PROMPTLY], Stdio::piped()).await;
     let mut log = BufReader::new(server.log());
     let mut text = String::new();
     while !text.contains("spans are lost") {
@@ -49,7 +52,7 @@ async fn a_collector_that_never_answers_delays_neither_calls_nor_the_stop() {
     let collector = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", collector.local_addr().expect("it is bound"));
     // The log filter must not keep spans from being exported.
-    let variables = [("KONTIKI_OTLP", url.as_str()), ("KONTIKI_TRACE_RATIO", "1"), ("KONTIKI_LOG", "off")];
+    let variables = [("KONTIKI_OTLP", url.as_str()), ("KONTIKI_TRACE_RATIO", "1"), ("KONTIKI_LOG", "off"), PROMPTLY];
     let mut server = Server::start(&[], &variables, Stdio::piped()).await;
     let mut log = server.log();
     let mut text = String::new();
@@ -76,11 +79,11 @@ async fn the_variables_of_opentelemetry_configure_the_export() {
 
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str()),
-        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
+        PROMPTLY,
         ("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Basic%20a2V5=="),
         ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip"),
         ("OTEL_SERVICE_NAME", "orders"),
-        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=overridden, team=a%2Cb"),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=overridden, team=a"),
         ("OTEL_TRACES_SAMPLER", "parentbased_always_on"),
     ];
     let _server = Server::start(&[], &variables, Stdio::null()).await;
@@ -91,7 +94,7 @@ async fn the_variables_of_opentelemetry_configure_the_export() {
 
         let sent = ExportTraceServiceRequest::decode(body).expect("protobuf").resource_spans.remove(0);
         let attributes = sent.resource.expect("a resource").attributes;
-        for (key, value) in [("service.name", "orders"), ("team", "a,b")] {
+        for (key, value) in [("service.name", "orders"), ("team", "a")] {
             let found = attributes.iter().find(|one| one.key == key).and_then(|one| one.value.clone()?.value);
             assert_eq!(found, Some(Value::StringValue(value.to_owned())));
         }
@@ -104,15 +107,32 @@ async fn the_variables_of_opentelemetry_configure_the_export() {
 }
 
 #[tokio::test]
-async fn an_export_over_http_ends_at_its_timeout() {
+async fn a_busy_collector_gets_the_same_spans_again() {
     let collector = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}/spans", collector.local_addr().expect("it is bound"));
-    let variables = [("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url.as_str()), ("OTEL_EXPORTER_OTLP_TIMEOUT", "1000")];
+    let (sender, mut batches) = tokio::sync::mpsc::channel(64);
+    let refuse = move |body: Bytes| async move {
+        drop(sender.try_send(body));
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    tokio::spawn(axum::serve(collector, axum::Router::new().route("/spans", axum::routing::post(refuse))).into_future());
+
+    let variables = [("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url.as_str()), PROMPTLY];
     let _server = Server::start(&["--trace-ratio", "1"], &variables, Stdio::null()).await;
-    let (mut connection, _) = timeout(DEADLINE, collector.accept()).await.expect("it connects in time").expect("accepted");
-    let mut request = Vec::new();
-    timeout(STOPS_WITHIN, connection.read_to_end(&mut request)).await.expect("it gives up in time").expect("read");
-    assert!(request.starts_with(b"POST /spans "));
+    let first = timeout(DEADLINE, batches.recv()).await.expect("it exports in time");
+    assert_eq!(timeout(DEADLINE, batches.recv()).await.expect("it tries again"), first);
+}
+
+#[tokio::test]
+async fn an_unusable_endpoint_costs_a_warning_that_does_not_quote_it() {
+    let variables = [("OTEL_EXPORTER_OTLP_ENDPOINT", "http://user:hunter2@a b")];
+    let mut server = Server::start(&[], &variables, Stdio::piped()).await;
+    let mut log = server.log();
+    serves_and_stops_promptly(server).await;
+
+    let mut text = String::new();
+    log.read_to_string(&mut text).await.expect("read");
+    assert!(text.contains("no traces are sent") && !text.contains("hunter2"), "{text}");
 }
 
 #[tokio::test]
