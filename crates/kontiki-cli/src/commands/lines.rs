@@ -1,19 +1,21 @@
 //! Reads the input of an import as lines of bounded length. Each line carries its end offset and a hash of the input up to that
 //! offset, which become the checkpoint once the line's put is acknowledged.
 
+use std::io::{self, Read};
 use std::path::Path;
 
 use bytes::Bytes;
 use kontiki_backup::shared::SavedRow;
 use serde_json::{Map, Value};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
+use tokio::sync::mpsc;
+use tokio_util::io::StreamReader;
 
 use super::conversion::{self, Foreign};
 use crate::checkpoint::{Checkpoint, Fingerprint};
 use crate::encoding::{Encoding, take_field};
 use crate::failure::Failure;
-use crate::text::utf16::{AsUtf8, Order};
-use crate::text::without_mark;
+use crate::text::{as_utf8, without_mark};
 
 /// The maximum length of a line: the largest key and value with every byte escaped in JSON (six characters each), plus room
 /// for the other fields.
@@ -46,7 +48,7 @@ pub struct Lines {
     /// The first bytes of the input.
     head: Vec<u8>,
     reader: Box<dyn AsyncBufRead + Send + Unpin>,
-    /// Whether the first bytes have been inspected for the encoding.
+    /// Whether the first bytes have been read.
     begun: bool,
     /// The partly read line. Keeping it here makes `next` cancel-safe.
     partial: Vec<u8>,
@@ -60,7 +62,7 @@ impl Lines {
     /// Opens a file, or standard input.
     pub async fn open(file: Option<&Path>) -> Result<Self, Failure> {
         let Some(path) = file else {
-            return Ok(Self::new("standard input", BufReader::with_capacity(BUFFER_BYTES, tokio::io::stdin()), None));
+            return Ok(Self::new("standard input", io::stdin(), None));
         };
         let fail = |error| Failure::file(format!("opening {}", path.display()), &error);
         let open = tokio::fs::File::open(path).await.map_err(fail)?;
@@ -70,7 +72,7 @@ impl Lines {
         }
         let size = metadata.is_file().then_some(metadata.len());
         let name = path.display().to_string();
-        Ok(Self { file: Some(name.clone()), ..Self::new(&name, BufReader::with_capacity(BUFFER_BYTES, open), size) })
+        Ok(Self { file: Some(name.clone()), ..Self::new(&name, open.into_std().await, size) })
     }
 
     /// Sets the encoding of the fields `key` and `value`. Must be called before anything is read.
@@ -82,14 +84,14 @@ impl Lines {
         Self { encoding, ..self }
     }
 
-    fn new(name: &str, reader: impl AsyncBufRead + Send + Unpin + 'static, size_bytes: Option<u64>) -> Self {
+    fn new(name: &str, input: impl Read + Send + 'static, size_bytes: Option<u64>) -> Self {
         let fingerprint = Fingerprint::default();
         Self {
             name: name.to_owned(),
             file: None,
             encoding: Encoding::Text,
             head: Vec::new(),
-            reader: Box::new(reader),
+            reader: Box::new(read_in_background(input)),
             begun: false,
             partial: Vec::new(),
             place: Checkpoint::start(),
@@ -98,19 +100,13 @@ impl Lines {
         }
     }
 
-    /// Detects the encoding from the first bytes. UTF-16 is converted to UTF-8, and checkpoints refer to the converted
-    /// bytes. Cancel-safe.
+    /// Keeps the first bytes. Cancel-safe.
     async fn begin(&mut self) -> Result<(), Failure> {
         if self.begun {
             return Ok(());
         }
         let start = self.reader.fill_buf().await.map_err(|error| Failure::file(format!("reading {}", self.name), &error))?;
         self.head = start[..start.len().min(HEAD_BYTES)].to_vec();
-        if let Some(order) = Order::of(start) {
-            let reader = std::mem::replace(&mut self.reader, Box::new(tokio::io::empty()));
-            self.reader = Box::new(BufReader::with_capacity(BUFFER_BYTES, AsUtf8::new(reader, order)));
-            self.size_bytes = None;
-        }
         self.begun = true;
         Ok(())
     }
@@ -188,6 +184,26 @@ impl Lines {
             None => format!("line {number} of {name} is not a row: {reason}; a row looks like {{\"key\":\"a\",\"value\":\"b\"}}"),
         })
     }
+}
+
+/// Reads an input as UTF-8, to which checkpoints refer. It has a thread of its own, which a silent pipe may block until the exit.
+fn read_in_background(input: impl Read + Send + 'static) -> impl AsyncBufRead + Send + Unpin {
+    let (chunks, mut received) = mpsc::channel::<io::Result<Bytes>>(2);
+    std::thread::spawn(move || {
+        let mut input = as_utf8(input);
+        let mut buffer = vec![0; BUFFER_BYTES];
+        loop {
+            let chunk = match input.read(&mut buffer) {
+                Ok(0) => return,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                read => read.map(|length| Bytes::copy_from_slice(&buffer[..length])),
+            };
+            if chunks.blocking_send(chunk).is_err() {
+                return;
+            }
+        }
+    });
+    StreamReader::new(futures::stream::poll_fn(move |context| received.poll_recv(context)))
 }
 
 /// Parses a row: a key, a value and an optional TTL. The only other field allowed is the version that `export` adds.
@@ -332,7 +348,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_endless_line_is_refused_before_it_fills_memory() {
-        let mut lines = Lines::new("endless", BufReader::new(tokio::io::repeat(b'x')), None);
+        let mut lines = Lines::new("endless", io::repeat(b'x'), None);
         let error = lines.next().await.expect_err("too long");
         assert!(error.message.contains("longer than 8388608 bytes"), "{error}");
     }
