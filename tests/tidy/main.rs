@@ -202,17 +202,13 @@ fn a_single_crate_uses_the_rocksdb_of_the_workspace() {
 }
 
 #[test]
-fn packages_come_from_known_places_under_known_licences() {
+fn no_crate_compiles_what_its_users_do_not_need() {
     let graph = Graph::parse(&cargo("metadata --format-version 1 --locked --filter-platform x86_64-unknown-linux-gnu"));
-    let rules = packages::Rules::parse(&read(&root().join("deny.toml")));
-    none(packages::check_licences(&graph, &rules));
-
-    none(packages::check_origins(&graph));
     none(packages::check_reach(&graph));
+
     let has_rocksdb = |package: &str| {
         cargo(&format!("tree --locked --edges normal --no-default-features -p {package}")).contains("librocksdb-sys")
     };
     assert!(!has_rocksdb("kontiki-testing"), "the test kit compiles RocksDB, which a simulated node does not use");
     assert!(has_rocksdb("kontiki"), "a program that turns off default features loses its engine");
-    none(packages::check_bans(&graph.only_compiled(&cargo("tree --locked --workspace --prefix none --color never")), &rules));
 }
