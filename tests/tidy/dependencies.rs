@@ -64,7 +64,18 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki-examples", &["kontiki"]),
     ("kontiki-launcher", &[]),
     ("kontiki-tidy", &[]),
-    ("kontiki-testing", &["kontiki-tls", "kontiki-server", "kontiki-client", "kontiki-raft", "kontiki-storage", "kontiki-types"]),
+    (
+        "kontiki-testing",
+        &[
+            "kontiki-tls",
+            "kontiki-server",
+            "kontiki-client",
+            "kontiki-raft",
+            "kontiki-recipes",
+            "kontiki-storage",
+            "kontiki-types",
+        ],
+    ),
     (
         "kontiki-sim",
         &[
@@ -119,6 +130,7 @@ const ONLY: &[(&str, &[&str], &str)] = &[
     ("rustls*", &["kontiki-tls"], "one home for cryptography"),
     ("tokio-rustls", &["kontiki-tls"], "one home for cryptography"),
     ("aws-lc*", &["kontiki-tls"], "one home for cryptography"),
+    ("graviola", &["kontiki-tls"], "one home for cryptography"),
     ("rcgen", &["kontiki-tls"], "one home for cryptography"),
     ("x509*", &["kontiki-tls"], "one home for cryptography"),
     ("object_store", &["kontiki-backup"], "only backups talk to S3"),

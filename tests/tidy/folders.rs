@@ -71,6 +71,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-recipes",
         &[
+            "inspect",
             "table",
             "queue",
             "registry",
@@ -154,8 +155,8 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "signature",
             "x509",
             "names",
-            "line",
             "provider",
+            "line",
         ],
     ),
 ];

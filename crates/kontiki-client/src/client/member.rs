@@ -66,10 +66,15 @@ impl Member {
         link.is_some_and(|link| link.is_one_way || link.blocks_connections)
     }
 
+    /// Returns why this member's connections to a peer fail, if the cause is the credentials of either.
+    pub(super) fn refusal_with(&self, peer: &Self) -> Option<&String> {
+        self.own.as_ref()?.links.get(&peer.info.id)?.refusal.as_ref()
+    }
+
     /// Returns the link from this member to another. Nothing is known about it unless both work.
     pub(super) fn link_to(&self, peer: &Self) -> PeerLink {
         let (Some(from), Some(to)) = (self.working(), peer.working()) else { return PeerLink::default() };
-        let mut link = self.own.as_ref().and_then(|own| own.links.get(&peer.info.id)).copied().unwrap_or_default();
+        let mut link = self.own.as_ref().and_then(|own| own.links.get(&peer.info.id)).cloned().unwrap_or_default();
         link.is_broken &= from.uptime_ms.min(to.uptime_ms) >= CONNECT_GRACE_MS;
         link
     }

@@ -171,6 +171,9 @@ pub struct BatchGetRequest {
     /// The read level. The default is linearizable.
     #[prost(message, optional, tag = "2")]
     pub level: ::core::option::Option<ReadLevel>,
+    /// For the transactions of smart clients only. Ignored without a `route`, by a node that does not lead, and by an older node.
+    #[prost(message, optional, tag = "3")]
+    pub turn: ::core::option::Option<Turn>,
     /// For smart clients only. If set, all keys must be in this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
@@ -181,6 +184,30 @@ pub struct BatchGetRequest {
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
+/// Makes a `BatchGet` wait until it is the transaction's turn on up to 16 busy keys. Turns only make conflicts rarer: a commit needs
+/// the same conditions with or without them. A turn ends when a conditional write changes its key, or after about 100 ms if others
+/// wait. A call that has waited for a second fails with RESOURCE_EXHAUSTED, and keeps its rank if it is repeated.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Turn {
+    /// A random number that all runs of the transaction share.
+    #[prost(fixed64, tag = "1")]
+    pub transaction: u64,
+    /// The number of its earlier runs. A turn lasts twice as long in each of the first three further runs.
+    #[prost(uint32, tag = "2")]
+    pub run: u32,
+    /// The time since its first run began, in microseconds. The oldest transaction goes first.
+    #[prost(uint64, tag = "3")]
+    pub age_us: u64,
+    /// The positions in `keys` of up to 16 keys on which an earlier run has had a conflict. These keys become busy.
+    #[prost(uint32, repeated, tag = "4")]
+    pub contended: ::prost::alloc::vec::Vec<u32>,
+    /// Whether the run may hold other turns while it waits, and so be part of a cycle.
+    #[prost(bool, tag = "5")]
+    pub holds_others: bool,
+    /// Ends the run's turns on the keys, and reads nothing.
+    #[prost(bool, tag = "6")]
+    pub ends: bool,
+}
 /// The response to `BatchGet`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchGetResponse {
@@ -190,6 +217,9 @@ pub struct BatchGetResponse {
     /// One result for each key, in request order.
     #[prost(message, repeated, tag = "2")]
     pub lookups: ::prost::alloc::vec::Vec<Lookup>,
+    /// The positions in `keys` of the keys whose turns the caller holds, if the request had a `turn`.
+    #[prost(uint32, repeated, tag = "3")]
+    pub turns: ::prost::alloc::vec::Vec<u32>,
 }
 /// The result for one key of a `BatchGet`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1129,6 +1159,7 @@ pub mod kv_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -1563,6 +1594,7 @@ pub mod kv_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with KvServer.
@@ -2899,6 +2931,7 @@ pub mod access_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -3191,6 +3224,7 @@ pub mod access_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AccessServer.
@@ -4300,6 +4334,7 @@ pub mod cluster_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -4682,6 +4717,7 @@ pub mod cluster_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
@@ -5668,6 +5704,7 @@ pub mod peer_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -5906,6 +5943,7 @@ pub mod peer_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PeerServer.
@@ -6735,12 +6773,12 @@ pub struct ProblemsResponse {
     pub certificate_due_ms: ::core::option::Option<u64>,
 }
 /// What a node's pings show about its link to another member.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerLink {
     /// The other member.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// How long ago the last answered ping was sent. Absent if none was answered, or if one of the last two fields is set.
+    /// How long ago the last answered ping was sent. Absent if none was answered, or if the last probe of the link has failed.
     #[prost(uint64, optional, tag = "2")]
     pub answered_ago_ms: ::core::option::Option<u64>,
     /// Whether all pings have failed for some seconds.
@@ -6758,6 +6796,9 @@ pub struct PeerLink {
     /// Whether large pings are lost, although small ones are answered.
     #[prost(bool, tag = "7")]
     pub drops_large_packets: bool,
+    /// Why one end refuses the other's credentials, if that is what fails the pings or the new connections.
+    #[prost(string, optional, tag = "8")]
+    pub refusal: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// An election that replaced a leader which had not handed over.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6934,6 +6975,7 @@ pub mod diagnostics_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -7120,6 +7162,7 @@ pub mod diagnostics_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with DiagnosticsServer.
@@ -7719,6 +7762,7 @@ pub mod partitioning_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -7928,6 +7972,7 @@ pub mod partitioning_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PartitioningServer.
@@ -8485,6 +8530,7 @@ pub mod watch_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -8617,6 +8663,7 @@ pub mod watch_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with WatchServer.
@@ -9042,6 +9089,7 @@ pub mod leases_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -9210,6 +9258,7 @@ pub mod leases_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LeasesServer.
@@ -9733,6 +9782,7 @@ pub mod namespaces_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -9888,6 +9938,7 @@ pub mod namespaces_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with NamespacesServer.
@@ -10173,6 +10224,7 @@ pub mod pinned_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -10276,6 +10328,7 @@ pub mod pinned_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PinnedServer.

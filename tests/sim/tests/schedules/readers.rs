@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::scene::{SECOND, play};
 
-async fn read(tx: &mut Transaction, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
+async fn read(tx: &mut Transaction, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Error> {
     Ok(tx.get(key).await?.map(|row| row.value))
 }
 
@@ -404,7 +404,7 @@ fn an_error_stands_if_no_other_run_is_possible() {
 
         // Another run would count the attempt twice.
         let log_in = async |tx: &mut Transaction| {
-            tx.batch_get(vec!["attempts".into(), "user".into()]).await?;
+            tx.batch_get(["attempts", "user"]).await?;
             client.add("attempts", 1).await?;
             Err::<(), _>(refusal())
         };
