@@ -40,6 +40,9 @@ fn first_members_may_come_late_in_any_order_and_all_are_awaited() {
             cluster.restart(order[1]).await?;
             sleep(PATIENCE).await;
             assert!(!may_vote(&cluster, NodeId(order[0]))? && !may_vote(&cluster, NodeId(order[1]))?);
+            let waited = cluster.on(order[0], |node| async move { node.ready(Duration::from_millis(1)).await }).await?;
+            let why = waited.expect_err("a member is missing").to_string();
+            assert!(why.contains(&format!("start {} with", cluster.addresses()[order[2] as usize - 1])), "{why}");
             cluster.restart(order[2]).await?;
             cluster.ready().await?;
             cluster.client().await?.put("k", "w").await?;

@@ -190,10 +190,9 @@ impl Standing {
 
         let map = self.map.current();
         if map.partitions.is_empty() {
-            return Some(
-                "the map is not known yet: the cluster is being created, or its first member or a majority is not reached"
-                    .to_owned(),
-            );
+            let founding = self.state.read().founding.clone();
+            let why = founding.as_deref().unwrap_or("the cluster is being created, or no member that has it is reached");
+            return Some(format!("the map is not known yet: {why}"));
         }
 
         if self.system.awaits_rules() {

@@ -35,9 +35,9 @@ use crate::cluster::identity::restored;
 use crate::cluster::members::floor;
 use crate::directory::cluster_ids::{is_derived, may_be_same, unique};
 use crate::directory::identity::Identity;
-use crate::state::Network;
 use crate::state::foreign_pings::ForeignSender;
 use crate::state::this_node::ThisNode;
+use crate::state::{Event, Network};
 
 /// How long a node waits before it logs what it is waiting for, and how often it repeats that.
 const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -118,17 +118,22 @@ pub(crate) async fn is_to_begin(
                         wake_at = Instant::now() + LOOK_AGAIN_AFTER;
                     }
                     Expected::ByNobody if !has_listened => wake_at = listens_until.min(Instant::now() + LOOK_AGAIN_AFTER),
-                    Expected::ByNobody if founding.settle_id().await => return Some(founding.peers),
+                    Expected::ByNobody if founding.settle_id().await => {
+                        this.standing.note(Event::Founding(None));
+                        return Some(founding.peers);
+                    }
                     Expected::ByNobody => {}
                 }
             }
             _ => {}
         }
 
+        let obstacle = founding.obstacle(&others, unknown);
         if Instant::now() >= warn_at {
             warn_at = Instant::now() + WARN_EVERY;
-            founding.warn(&others, unknown);
+            obstacle.iter().for_each(|why| tracing::warn!("{why}"));
         }
+        this.standing.note(Event::Founding(obstacle));
 
         tokio::select! {
             Some(answer) = report_receiver.recv() => founding.hear(answer).await,
@@ -178,23 +183,22 @@ impl Founding<'_> {
         }
     }
 
-    /// Logs what keeps the cluster from being created. `unknown` is a node of another cluster that pings this one.
-    fn warn(&self, others: &[&(NodeId, String)], unknown: Option<ForeignSender>) {
-        let missing: Vec<_> =
-            others.iter().filter(|(id, _)| !self.peers.contains_key(id)).map(|(_, addr)| addr.as_str()).collect();
+    /// Says what keeps the cluster from being created. `unknown` is a node of another cluster that pings this one.
+    fn obstacle(&self, others: &[&(NodeId, String)], unknown: Option<ForeignSender>) -> Option<String> {
         if let Some(ForeignSender { cluster, host, .. }) = unknown {
-            tracing::warn!(
+            return Some(format!(
                 "a node on {host} expects a member of the cluster {cluster} at this address, so no new cluster is created; \
                  empty the data directory, and start this node with `join` and the address of a member, or on another port"
-            );
-        } else if let Some(old) = self.peers.values().find(|status| status.known_level < Level::OLDEST) {
-            tracing::warn!("no cluster is created: {}", floor::too_old(old));
-        } else if !missing.is_empty() {
-            let missing = missing.join(", ");
-            tracing::warn!(
-                "a cluster is created only once all its members answer; start {missing} with the same members and name"
-            );
+            ));
         }
+        if let Some(old) = self.peers.values().find(|status| status.known_level < Level::OLDEST) {
+            return Some(format!("no cluster is created: {}", floor::too_old(old)));
+        }
+
+        let missing: Vec<_> =
+            others.iter().filter(|(id, _)| !self.peers.contains_key(id)).map(|(_, addr)| addr.as_str()).collect();
+        let missing = (!missing.is_empty()).then(|| missing.join(", "))?;
+        Some(format!("a cluster is created only once all its members answer; start {missing} with the same members and name"))
     }
 
     /// Returns whether this node has the cluster's final id. The first voter chooses it.

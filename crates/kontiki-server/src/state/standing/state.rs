@@ -6,6 +6,7 @@
 //! | `Waits` | `readiness` | has a new reason | stays | stays |
 //! | `CaughtUp` | `readiness` | becomes `CaughtUp` | stays | stays |
 //! | `Excluded` | see [`Cause`] | becomes `Excluded` | becomes `Excluded` | has a new reason, and keeps its earlier causes |
+//! | `Founding` | `founding` | stays | stays | stays |
 //! | `Unannounced`, `Probed` | `announce`, `own_address` | stays | stays | stays |
 //!
 //! The last two events replace what the node knows about its address, in any phase.
@@ -28,6 +29,8 @@ pub(crate) enum Cause {
 /// Something that a loop has found out.
 #[derive(Debug)]
 pub(crate) enum Event {
+    /// What keeps the node from creating its cluster, or `None` if all members have answered.
+    Founding(Option<String>),
     /// The node still waits for this after its start.
     Waits(String),
     /// The node has its replicas, and they have caught up.
@@ -50,6 +53,8 @@ enum Phase {
 /// What the node has found out about itself since it started.
 pub(super) struct State {
     phase: Phase,
+    /// What keeps the node from creating its cluster.
+    pub founding: Option<String>,
     pub unannounced: Option<String>,
     /// The address that was probed last, and whether it led to this process.
     pub probe: Option<(String, bool)>,
@@ -57,7 +62,12 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new() -> Self {
-        Self { phase: Phase::CatchingUp("its replicas have not been checked yet".to_owned()), unannounced: None, probe: None }
+        Self {
+            phase: Phase::CatchingUp("its replicas have not been checked yet".to_owned()),
+            founding: None,
+            unannounced: None,
+            probe: None,
+        }
     }
 
     pub(super) fn apply(&mut self, event: Event) {
@@ -70,6 +80,7 @@ impl State {
                 *why = new;
             }
             (Event::Excluded(cause, why), _) => self.phase = Phase::Excluded([cause].into(), why),
+            (Event::Founding(why), _) => self.founding = why,
             (Event::Unannounced(why), _) => self.unannounced = why,
             (Event::Probed { addr, leads_here }, _) => self.probe = Some((addr, leads_here)),
         }
@@ -113,6 +124,7 @@ mod tests {
         let lost = || excluded(&[Cause::Lost], "new");
         let both = excluded(&[Cause::Rejected, Cause::Lost], "new");
         assert_eq!(after(|| Event::Excluded(Cause::Lost, "new".into())), [lost(), lost(), both]);
+        assert_eq!(after(|| Event::Founding(Some("new".into()))), phases());
         assert_eq!(after(|| Event::Unannounced(Some("new".into()))), phases());
         assert_eq!(after(|| Event::Probed { addr: "a:1".into(), leads_here: true }), phases());
     }
