@@ -34,6 +34,7 @@ pub(crate) mod check;
 pub mod health;
 pub(crate) mod key;
 mod keys;
+mod lookups;
 mod map_updates;
 mod member;
 mod partitioning;

@@ -21,6 +21,7 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::read::Scan;
 use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
@@ -127,6 +128,11 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Reads from this node's replica at a consistency level. May wait, within `timeout`, until the replica can serve that
     /// level.
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply>;
+
+    /// Like [`Endpoint::read`], for a page of few rows, which may share a stream with other calls. Needs `Level::STREAMED_SCANS`.
+    fn read_short_page(&self, route: Route, level: ReadLevel, scan: Scan, timeout: Duration) -> Answer<ReadReply> {
+        self.read(route, level, Read::Scan(scan), timeout)
+    }
 
     /// Reads keys for a transaction, which first waits for its turn on those that are busy. Also returns the positions of the keys
     /// whose turns it then holds. Only a leader grants turns.

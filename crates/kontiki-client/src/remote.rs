@@ -41,6 +41,7 @@ use kontiki_proto::v1::partitioning_client::PartitioningClient;
 use kontiki_proto::v1::pinned_client::PinnedClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
+use kontiki_proto::v1::{ScanRequest, ScanResponse};
 use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, ROWS_BYTES_METADATA, error};
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
 use kontiki_types::{CallError, ClusterId, NodeId, Reject, address};
@@ -373,7 +374,14 @@ impl Remote {
                 Answered::Pinned(observe::message(node.call(self.request(message, timeout)).await?))
             }
             Question::Clock(message) => Answered::Clock(observe::message(kv.clock(self.request(message, timeout)).await?)),
+            Question::Scan(message) => Answered::Scan(self.ask_for_page(message, timeout).await?),
         })
+    }
+
+    /// Reads one page with a separate gRPC call.
+    async fn ask_for_page(&self, message: ScanRequest, timeout: Duration) -> Result<ScanResponse, Status> {
+        let mut pages = observe::message(self.node.kv.clone().scan(self.request(message, timeout)).await?);
+        pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
     }
 
     /// Replaces an error with an explanation if the error shows that the server is not a Kontiki node. Use it only for calls that

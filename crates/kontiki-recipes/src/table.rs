@@ -15,10 +15,14 @@
 //!   upgrade  rewrites and indexes all rows for a new version
 //!   repair   compares an index with the rows, and corrects it
 //!   write    changes a row together with its index entries
+//!   direct   does so with one conditional write, if its guesses hold
 //!   entries  the changes of index entries, and uniqueness
 //!   read     reads ranges of rows, directly or through an index
 //!   schema   which versions may write, and which indexes are finished
 //!   layout   the keys of rows and index entries
+//!   witness  rows that stand for the schema record in other partitions
+//!   hints    what a handle remembers from its earlier writes
+//!   expiry   when a row expires
 //!   stored_key  which table a stored key belongs to
 //!   key_like the borrowed forms of keys
 //! ```
@@ -30,7 +34,10 @@ mod blind;
 mod codec;
 mod cursor;
 mod delete;
+mod direct;
 mod entries;
+mod expiry;
+mod hints;
 mod index;
 mod key_like;
 mod layout;
@@ -44,6 +51,7 @@ pub(crate) mod stored_key;
 mod upgrade;
 pub(crate) mod view;
 mod watch;
+mod witness;
 mod write;
 
 use std::fmt;
@@ -63,6 +71,7 @@ pub use self::codec::{Codec, CodecError};
 use self::codec::{Json, Typed};
 pub use self::cursor::Cursor;
 pub use self::entries::UniqueViolation;
+use self::expiry::Expiry;
 pub use self::index::{Index, Mismatch, UniqueIndex};
 pub use self::key_like::{KeyLike, RangeLike};
 pub use self::layout::UndecodableRow;
@@ -71,7 +80,6 @@ pub use self::mirror::TableMirror;
 pub use self::query::{ByIndex, ByKey, OrderedByKey, Page, Query, TableStream};
 pub use self::repair::MismatchKind;
 pub use self::watch::{TableEvent, TableUpdate};
-use self::write::Expiry;
 use crate::panics;
 use crate::unknown_fields::{Recode, recode};
 
@@ -306,8 +314,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         })
     }
 
-    /// Inserts or replaces a row, which then has no TTL. In a plain table this is a single write. Otherwise it is a
-    /// transaction that first reads the old row. Puts of one row do not conflict if the table has no indexes, and the value is
+    /// Inserts or replaces a row, which then has no TTL. In a plain table this is a single write. Otherwise it is
+    /// conditional on the old row, and runs again after a conflict. Puts of one row do not conflict if the table has no indexes, and the value is
     /// a JSON scalar or has a custom codec. Scalars may conflict from a rollout until an upgrade to a higher version.
     ///
     /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see [`UniqueViolation`]), and
@@ -347,16 +355,24 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     /// Reads a row, changes it and writes it back atomically. Returns the new value, or `None` if the row is absent. The row keeps
     /// its TTL.
     ///
-    /// This is a transaction, so `change` may run several times. The errors are those of [`Table::put`].
+    /// `change` may run several times, at first perhaps on an outdated row. Only the result for the current row is stored. The
+    /// errors are those of [`Table::put`].
     #[doc(alias = "modify", alias = "read_modify_write")]
     pub async fn update<Q: KeyLike<K> + ?Sized>(&self, key: &Q, change: impl FnOnce(&mut V) + Clone) -> Result<Option<V>, Error> {
         let table = Arc::clone(&self.0);
         let key = self.stored_key(key);
+
+        // An error or a panic for an outdated row is not the outcome of this call.
+        if let Some((attempt, row)) = table.raw.try_read(Bytes::from(&key)).await?
+            && let Ok(Ok((value, (_, encoded)))) = panics::catch(|| table.changed(key.clone(), &row, change.clone()))
+            && attempt.write_back(row, encoded).await?.is_some()
+        {
+            return Ok(Some(value));
+        }
+
         let updated = self.0.raw.client.transact(async move |tx| {
             let Some(row) = table.raw.read_for_write(tx, &Bytes::from(&key)).await? else { return Ok(None) };
-            let mut value = table.value(&row.key, &row.value)?;
-            change(&mut value);
-            let encoded = table.encode(key, &value)?;
+            let (value, encoded) = table.changed(key, &row, change)?;
             table.raw.write_back(tx, encoded).await?;
             Ok(Some(value))
         });

@@ -83,7 +83,7 @@ pub(crate) struct Local {
     is_internal: bool,
     /// Whether the current call is served although the cluster has not reached the floor.
     works_below_floor: bool,
-    /// The caller's limit on the response to a get. Rows beyond it are not delivered, and so are not charged to a quota.
+    /// The caller's limit on the response to a read. Rows beyond it are not delivered, and so are not charged to a quota.
     pub(crate) rows_bytes_max: u32,
 }
 

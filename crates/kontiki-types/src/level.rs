@@ -62,6 +62,10 @@ impl Level {
     pub const TOUCH: Self = Self(18);
     /// Backups that hold the replication factors and the split limits.
     pub const SAVED_SETTINGS: Self = Self(18);
+    /// Writes to tables that rely on a witness in place of the schema record. The upgrades of older programs revoke none.
+    pub const WITNESSES: Self = Self(18);
+    /// Short scans on the multiplexed stream.
+    pub const STREAMED_SCANS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 

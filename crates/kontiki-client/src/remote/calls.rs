@@ -16,6 +16,7 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::read::Scan;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
@@ -118,6 +119,16 @@ impl Endpoint for Remote {
         })
     }
 
+    fn read_short_page(&self, route: Route, level: ReadLevel, scan: Scan, timeout: Duration) -> Answer<ReadReply> {
+        let this = self.clone();
+        Box::pin(async move {
+            match this.ask_for_rows(|| convert::scan_request(route, &level, &scan).map(Question::Scan), timeout).await? {
+                Answered::Scan(page) => convert::reply_of_scan(page),
+                _ => Err(wrong_response_type(false)),
+            }
+        })
+    }
+
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         let this = self.clone();
         Box::pin(async move {
@@ -128,14 +139,8 @@ impl Endpoint for Remote {
                 }
                 // A page is large, so it is fetched with a separate gRPC call. That call is boxed, to keep the futures of gets small.
                 Read::Scan(scan) => {
-                    let mut kv = this.node.kv.clone();
-                    let message = convert::scan_request(route, &level, &scan)?;
-                    let request = this.request(message, timeout);
-                    let call = async move {
-                        let mut pages = observe::message(kv.scan(request).await?);
-                        pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
-                    };
-                    return convert::reply_of_scan(Box::pin(this.call(timeout, false, call)).await?);
+                    let page = this.ask_for_page(convert::scan_request(route, &level, &scan)?, timeout);
+                    return convert::reply_of_scan(Box::pin(this.call(timeout, false, page)).await?);
                 }
                 Read::Changes(changes) => {
                     let ReadLevel::Snapshot(at) = level else {

@@ -46,7 +46,7 @@ pub(super) fn is_too_large_for_stream(error: &CallError) -> bool {
 }
 
 impl Remote {
-    /// Sends the get or batch get that `question` builds.
+    /// Sends the get, batch get or short scan that `question` builds.
     pub(super) async fn ask_for_rows(
         &self,
         question: impl Fn() -> Result<Question, Reject>,

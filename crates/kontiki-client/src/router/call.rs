@@ -49,7 +49,7 @@ pub(crate) struct Call {
     pub(super) trusts_followers: bool,
     /// Set for the reads of a transaction that may take turns on busy keys.
     pub(super) turns: Option<Arc<Turns>>,
-    /// Whether a snapshot read goes to the leader at once if the local follower has not reached its version.
+    /// Whether a snapshot or at-least read goes to the leader at once, unless a local replica has reached its version.
     pub(super) skips_lagging: bool,
     /// Whether a cluster that has not reached the floor serves the call.
     pub(super) works_below_floor: bool,
@@ -121,7 +121,7 @@ impl Call {
         Self { turns, ..self }
     }
 
-    /// Keeps a snapshot read from waiting for the local follower.
+    /// Keeps a snapshot or at-least read from waiting for a follower.
     pub(crate) fn skipping_lagging(self) -> Self {
         Self { skips_lagging: true, ..self }
     }

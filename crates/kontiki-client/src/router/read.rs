@@ -1,18 +1,22 @@
 //! Routes reads and advances partition clocks. To read several partitions at one version, their clocks must first be
 //! advanced to that version.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use kontiki_types::read::{Changes, ReadData, Scan};
-use kontiki_types::{CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Token, Version};
+use kontiki_types::{CallError, KeyRange, Level, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Token, Version};
 
 use super::token::{level_for, suffices};
 use super::write::{locate_key, locate_partition};
 use super::{Aim, Call, Failure, Location, Router, Target};
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Answer, Endpoint};
 
 /// How many times one read may advance a partition's clock. Once is enough unless the leader changes.
 const CLOCK_MOVES_MAX: u32 = 4;
+/// A page of up to this many rows is usually as small as the reply to a get, and is sent in the same way.
+const SHORT_PAGE_ROWS_MAX: u32 = 128;
 
 /// A reply, and the partition that sent it.
 #[derive(Debug)]
@@ -32,9 +36,10 @@ impl Served {
     }
 }
 
-fn aim_of(level: &ReadLevel) -> Aim {
+fn aim_of(level: &ReadLevel, call: &Call) -> Aim {
     match level {
         ReadLevel::Linearizable => Aim::Leader,
+        ReadLevel::AtLeast(_) if call.skips_lagging => Aim::Near,
         ReadLevel::AtLeast(_) | ReadLevel::BoundedStale { .. } => Aim::Any,
         ReadLevel::Snapshot(_) => Aim::Near,
     }
@@ -46,6 +51,15 @@ fn level_at(call: &Call, level: &ReadLevel, target: &Target) -> ReadLevel {
     confirmed
         .and_then(|confirmed| confirmed.take(target.route, target.node))
         .unwrap_or_else(|| level_for(level, target.partition))
+}
+
+fn send_read(target: &Target, level: ReadLevel, read: Read, time: Duration) -> Answer<ReadReply> {
+    match read {
+        Read::Scan(scan) if scan.rows_max <= SHORT_PAGE_ROWS_MAX && target.view.map.level >= Level::STREAMED_SCANS => {
+            target.endpoint.read_short_page(target.route, level, scan, time)
+        }
+        read => target.endpoint.read(target.route, level, read, time),
+    }
 }
 
 impl Router {
@@ -222,7 +236,7 @@ impl Router {
     ) -> Result<Served, Failure> {
         call.name("read");
 
-        let mut aim = aim_of(level);
+        let mut aim = aim_of(level, call);
         let mut clock_moves = 0;
         let mut has_tried_follower = false;
         loop {
@@ -278,7 +292,7 @@ impl Router {
             let turns = call.turns.clone();
             let send = |time| match turns {
                 Some(turns) => turns.read(&target, asked, read, time),
-                None => target.endpoint.read(target.route, asked, read, time),
+                None => send_read(&target, asked, read, time),
             };
             let error = match self.attempt(call, &target, aim, false, send).await {
                 Ok(Ok(reply)) => {

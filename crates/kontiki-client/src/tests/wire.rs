@@ -98,7 +98,7 @@ impl Service {
         }
 
         let result = match call.request.expect("a known kind") {
-            Question::Step(_) | Question::Pinned(_) => unreachable!("no part of these tests"),
+            Question::Step(_) | Question::Pinned(_) | Question::Scan(_) => unreachable!("no part of these tests"),
             Question::Validate(message) => {
                 self.validate(Request::new(message)).await.map(|answer| Answer::Validate(answer.into_inner()))
             }

@@ -1045,7 +1045,7 @@ pub struct StreamCall {
     #[prost(string, tag = "16")]
     pub traceparent: ::prost::alloc::string::String,
     /// The request, exactly as for the separate gRPC call.
-    #[prost(oneof = "stream_call::Request", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "stream_call::Request", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub request: ::core::option::Option<stream_call::Request>,
 }
 /// Nested message and enum types in `StreamCall`.
@@ -1080,6 +1080,9 @@ pub mod stream_call {
         /// A `Pinned.Call` whose response has at most one key-value pair.
         #[prost(message, tag = "11")]
         Pinned(super::PinnedRequest),
+        /// A `Scan` call with a `route`, which returns one page. Needs cluster level 18.
+        #[prost(message, tag = "12")]
+        Scan(super::ScanRequest),
     }
 }
 /// A batch of responses that were ready at the same time.
@@ -1097,7 +1100,10 @@ pub struct StreamAnswer {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     /// The call's response or error.
-    #[prost(oneof = "stream_answer::Response", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 15")]
+    #[prost(
+        oneof = "stream_answer::Response",
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 15"
+    )]
     pub response: ::core::option::Option<stream_answer::Response>,
 }
 /// Nested message and enum types in `StreamAnswer`.
@@ -1132,6 +1138,9 @@ pub mod stream_answer {
         /// The response to `pinned`.
         #[prost(message, tag = "11")]
         Pinned(super::PinnedResponse),
+        /// The response to `scan`.
+        #[prost(message, tag = "12")]
+        Scan(super::ScanResponse),
         /// The call failed.
         #[prost(message, tag = "15")]
         Failure(super::Failure),

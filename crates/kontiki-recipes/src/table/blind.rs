@@ -13,6 +13,7 @@ use bytes::Bytes;
 use kontiki_client::Transaction;
 use kontiki_types::Error;
 
+use super::hints::Record;
 use super::layout::RawTable;
 use super::schema::Schema;
 
@@ -33,6 +34,12 @@ impl RawTable {
         let Some(record) = tx.row_before_writes(&self.schema_key) else { return Ok(false) };
         let schema = self.parse_schema(record)?;
         Ok(self.version()? == Some(schema.version) && !self.is_announced(tx, &schema).await?)
+    }
+
+    /// Returns `false` if [`RawTable::announcement`] is known to return `None` under this record.
+    pub(super) fn may_need_announcement(&self, record: &Record, value: &[u8]) -> bool {
+        let meets_blind_puts = !record.is_own && !record.has_indexes;
+        meets_blind_puts && value.starts_with(b"{") && self.announced_for.load(Relaxed) != record.row.version.0
     }
 
     /// Returns the value that a put must store in `NAME/.schema-mixed`, if any.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_client::Key;
-use kontiki_types::Error;
+use kontiki_types::{Error, Row};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -52,6 +52,13 @@ impl<K, V: 'static> Typed<K, V> {
                 .raw
                 .invalid(key.as_ref(), &format!("cannot be encoded so that it decodes again: {why}; correct the value"))),
         }
+    }
+
+    /// Passes a row through `change`, and returns the new value together with the result of [`Typed::encode`].
+    pub(super) fn changed(&self, key: Key, row: &Row, change: impl FnOnce(&mut V)) -> Result<(V, (Bytes, Bytes)), Error> {
+        let mut value = self.value(&row.key, &row.value)?;
+        change(&mut value);
+        self.encode(key, &value).map(|encoded| (value, encoded))
     }
 
     pub(super) fn key(&self, key: &[u8]) -> Result<K, Error> {

@@ -8,23 +8,37 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _, stream};
 use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, OpResult, Row, key};
 use parking_lot::Mutex;
 
 use super::layout::{RawIndex, RawTable, Span};
-use super::read::PAGE_KEYS_MAX;
 
 /// The maximum number of rows in a transaction. It shrinks after a conflict, or if the rows exceed a limit of transactions.
 const BATCH_ROWS_MAX: usize = 256;
+/// The maximum number of concurrent transactions. While some commit, the others read and decode their rows.
+const IN_FLIGHT_MAX: usize = 4;
+/// The number of transactions after which their size is adapted.
+const ROUND_BATCHES: usize = 16;
+const PAGE_KEYS_MAX: usize = ROUND_BATCHES * BATCH_ROWS_MAX;
 
 /// A row that the scan has found.
+#[derive(Clone)]
 struct Found {
     row_key: Bytes,
     /// The key of the index entry, or that of the row again.
     at: Bytes,
+}
+
+/// The outcome of some concurrent batches.
+#[derive(Default)]
+struct Round {
+    deleted: u64,
+    kept: Vec<Vec<u8>>,
+    /// The rows of the batches that must be repeated in smaller ones.
+    failed: Vec<Found>,
 }
 
 struct Deletion<'a> {
@@ -72,7 +86,7 @@ impl Deletion<'_> {
             let table = self.table;
             let row_key = |found: &Row| if self.index.is_some() { table.target(found) } else { found.key.clone() };
             let found: Vec<_> = page.into_iter().map(|found| Found { row_key: row_key(&found), at: found.key }).collect();
-            self.delete_page(&found).await?;
+            self.delete_page(found).await?;
         }
 
         self.undecodable.into_inner().map_or(Ok(self.deleted), Err)
@@ -99,24 +113,45 @@ impl Deletion<'_> {
         Ok(())
     }
 
-    async fn delete_page(&mut self, mut keys: &[Found]) -> Result<(), Error> {
-        while self.wanted() > 0 && !keys.is_empty() {
-            let batch_rows = self.wanted().min(self.batch_rows as u64) as usize;
-            let (batch, rest) = keys.split_at(keys.len().min(batch_rows));
-            match self.delete_batch(batch).await {
+    /// The page has no more keys than the limit allows, so its batches may commit in any order.
+    async fn delete_page(&mut self, mut left: Vec<Found>) -> Result<(), Error> {
+        while !left.is_empty() {
+            let later = left.split_off(left.len().min(ROUND_BATCHES * self.batch_rows));
+            let Round { deleted, kept, failed } = self.round(&left).await?;
+            self.deleted += deleted;
+            self.kept.extend(kept);
+
+            self.batch_rows = match failed.len() {
+                0 => (self.batch_rows + self.batch_rows.div_ceil(2)).min(BATCH_ROWS_MAX),
+                rows => self.batch_rows.min(rows) / 2,
+            };
+            left = failed;
+            left.extend(later);
+        }
+        Ok(())
+    }
+
+    async fn round(&self, keys: &[Found]) -> Result<Round, Error> {
+        let mut batches = Vec::new();
+        for batch in keys.chunks(self.batch_rows) {
+            batches.push(async move { (batch, self.delete_batch(batch).await) }.boxed());
+        }
+
+        let mut round = Round::default();
+        let mut results = stream::iter(batches).buffer_unordered(IN_FLIGHT_MAX);
+        while let Some((batch, result)) = results.next().await {
+            match result {
                 Ok((deleted, kept)) => {
-                    self.deleted += deleted;
-                    self.kept.extend(kept);
-                    self.batch_rows = (self.batch_rows + self.batch_rows.div_ceil(2)).min(BATCH_ROWS_MAX);
-                    keys = rest;
+                    round.deleted += deleted;
+                    round.kept.extend(kept);
                 }
                 Err(error) if batch.len() > 1 && matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Invalid) => {
-                    self.batch_rows = batch.len() / 2;
+                    round.failed.extend_from_slice(batch);
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        Ok(round)
     }
 
     /// Deletes rows atomically, and returns their number and the keys of undecodable ones. A conflict of several rows is returned
@@ -171,6 +206,10 @@ impl Deletion<'_> {
         }
         for edit in table.prepare(tx, edits).await? {
             if table.is_needed(tx, &edit).await? {
+                // An entry that points to its row stays as long as that row is unchanged, so it needs no condition.
+                if edit.index.is_unique {
+                    tx.forget_read(&edit.entry_key);
+                }
                 table.apply(tx, edit);
             }
         }

@@ -5,8 +5,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kontiki_client::Transaction;
-use kontiki_types::{Error, ErrorKind};
+use kontiki_client::{Transaction, WriteBatch};
+use kontiki_types::{Error, ErrorKind, Row};
 
 use super::layout::{RawIndex, RawTable};
 use super::read::{Fetcher, Source};
@@ -42,7 +42,7 @@ pub(super) struct Edit {
     pub(super) index: Arc<RawIndex>,
     pub(super) action: Action,
     row_key: Bytes,
-    entry_key: Bytes,
+    pub(super) entry_key: Bytes,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,11 +56,15 @@ pub(super) enum Action {
 impl RawTable {
     /// Returns the edits of all indexes for a row whose value changes. `None` stands for an absent row.
     pub(super) fn edits(&self, key: &Bytes, old: Option<&Bytes>, new: Option<&Bytes>) -> Result<Vec<Edit>, Error> {
+        let Some(first) = self.seal().first() else { return Ok(Vec::new()) };
+        let new = new.map(|value| self.decode(first, key, value)).transpose()?;
+        // If the old row cannot be indexed, its index entries are unknown. Any that exist stay behind as stale entries.
+        let old = old.and_then(|value| self.decode(first, key, value).ok());
+
         let mut edits = Vec::new();
         for index in self.seal() {
-            let new = new.map_or(Ok(BTreeSet::new()), |value| self.storable_entries(index, key, value))?;
-            // If the old row cannot be indexed, its index entries are unknown. Any that exist stay behind as stale entries.
-            let old = old.and_then(|value| self.storable_entries(index, key, value).ok()).unwrap_or_default();
+            let new = new.as_deref().map_or(Ok(BTreeSet::new()), |value| self.entries_of_decoded(index, key, value))?;
+            let old = old.as_deref().and_then(|value| self.entries_of_decoded(index, key, value).ok()).unwrap_or_default();
             for entry_key in old.union(&new).cloned() {
                 let action = match (old.contains(&entry_key), new.contains(&entry_key)) {
                     (true, true) => Action::Keep,
@@ -81,7 +85,7 @@ impl RawTable {
         let (kept, mut edits): (Vec<_>, Vec<_>) = edits.into_iter().partition(|edit| edit.action == Action::Keep);
         let mut entries = Fetcher::new(kept.into_iter().map(|edit| (edit.entry_key.clone(), edit)).collect());
         while let Some((edit, entry)) = entries.next(&mut Source::Latest(&self.client)).await? {
-            if entry.is_none_or(|entry| entry.value != self.pointer(&edit.row_key)) {
+            if !self.is_own(&edit, entry.as_ref()) {
                 edits.push(edit);
             }
         }
@@ -98,7 +102,7 @@ impl RawTable {
         }
         if *action == Action::Remove {
             // A row that predates the index may have the same value as the row that the entry points to.
-            return Ok(tx.get(entry_key.clone()).await?.is_some_and(|entry| entry.value == self.pointer(row_key)));
+            return Ok(self.is_own(edit, tx.get(entry_key.clone()).await?.as_ref()));
         }
         match self.owner_in(tx, index, entry_key).await? {
             Some(owner) if owner.key != row_key => Err(self.duplicate(index, row_key, &owner.key)),
@@ -111,6 +115,24 @@ impl RawTable {
             Action::Add | Action::Keep => tx.put(edit.entry_key, self.pointer(&edit.row_key)),
             Action::Remove => tx.delete(edit.entry_key),
         }
+    }
+
+    /// Returns whether the stored entry of an edit points to the edit's row.
+    pub(super) fn is_own(&self, edit: &Edit, entry: Option<&Row>) -> bool {
+        entry.is_some_and(|entry| entry.value == self.pointer(&edit.row_key))
+    }
+
+    /// Adds an entry without having read it. The batch fails if a unique value has an entry, even a stale one.
+    pub(super) fn add_if_free(&self, batch: WriteBatch, edit: Edit) -> WriteBatch {
+        let batch = if edit.index.is_unique { batch.if_absent(edit.entry_key.clone()) } else { batch };
+        batch.put(edit.entry_key, self.pointer(&edit.row_key))
+    }
+
+    /// Removes an entry without having read it. The batch fails unless the entry of a unique value points to the row.
+    pub(super) fn remove_if_own(&self, batch: WriteBatch, edit: Edit) -> WriteBatch {
+        let batch =
+            if edit.index.is_unique { batch.if_value(edit.entry_key.clone(), self.pointer(&edit.row_key)) } else { batch };
+        batch.delete(edit.entry_key)
     }
 
     pub(super) fn duplicate(&self, index: &RawIndex, key: &[u8], owner_key: &[u8]) -> Error {

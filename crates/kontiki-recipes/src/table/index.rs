@@ -1,5 +1,6 @@
 //! The typed handles of indexes.
 
+use std::any::Any;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
@@ -48,11 +49,17 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
         values: impl Fn(&V) -> Values + Send + Sync + 'static,
     ) -> Result<Self, Error> {
         let codec = Arc::clone(&table.codec);
-        let extract = move |stored: &[u8]| {
-            let value = codec.decode(stored).map_err(|why| why.to_string())?;
-            Ok(values(&value).into_iter().map(Key::tuple).collect())
+        let decode = move |stored: &[u8]| match codec.decode(stored) {
+            Ok(value) => Ok(Box::new(value) as Box<dyn Any>),
+            Err(why) => Err(why.to_string()),
         };
-        Ok(Self { raw: table.raw.declare(name, is_unique, Box::new(extract))?, table: Arc::clone(table), value: PhantomData })
+        let extract = move |value: &dyn Any| {
+            let value = value.downcast_ref::<V>().expect("a table and its indexes have one type of value");
+            values(value).into_iter().map(Key::tuple).collect()
+        };
+
+        let raw = table.raw.declare(name, is_unique, Box::new(decode), Box::new(extract))?;
+        Ok(Self { raw, table: Arc::clone(table), value: PhantomData })
     }
 
     /// Selects the rows that have this value.

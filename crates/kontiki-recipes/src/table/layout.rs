@@ -6,8 +6,10 @@
 //!   NAME/.index/INDEX/VALUE        KEY, in a unique index
 //!   NAME/.schema, NAME/.upgrade    the schema record of a versioned table, and the position of its upgrade
 //!   NAME/.schema-mixed             the record's version, once another version has put a JSON object
+//!   NAME/.schema-witness/VERSION KEY   nothing; it lists a row that stands for the record in its partition
 //! ```
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Bound;
@@ -19,15 +21,19 @@ use kontiki_client::{Client, Key, ScanOptions, Transaction, WatchOptions};
 use kontiki_types::{Error, ErrorKind, Reject, Row, key, limits};
 use parking_lot::Mutex;
 
+use super::hints::Hints;
 use super::key_like::RangeLike;
+use super::witness::Witnesses;
 use crate::calls::NAME_BYTES_MAX;
 use crate::panics;
 use crate::unknown_fields::Recode;
 
 /// Formats the typed key of a row, given the prefix of all rows and the stored key.
 type FormatKey = fn(&Key, &[u8]) -> Result<String, Error>;
-/// Returns the encoded index values of a stored value, or the reason why it does not decode.
-type Extract = Box<dyn Fn(&[u8]) -> Result<Vec<Key>, String> + Send + Sync>;
+/// Returns a stored value in the table's type, or the reason why it does not decode. One result serves all indexes.
+type Decode = Box<dyn Fn(&[u8]) -> Result<Box<dyn Any>, String> + Send + Sync>;
+/// Returns the encoded index values of a value of the table's type.
+type Extract = Box<dyn Fn(&dyn Any) -> Vec<Key> + Send + Sync>;
 
 /// The cause of an `ErrorKind::Undecodable` that a table has raised.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +71,8 @@ pub(super) struct RawTable {
     pub(super) mixed_key: Bytes,
     /// The row version of the last schema record for which this handle has found an announcement in `mixed_key`, or 0.
     pub(super) announced_for: AtomicU64,
+    pub(super) hints: Mutex<Hints>,
+    pub(super) witnesses: Arc<Witnesses>,
     /// `None` for a plain table.
     version: Option<u32>,
     /// Present if the values are JSON.
@@ -82,19 +90,28 @@ pub(super) struct RawIndex {
     /// The prefix of all entries.
     pub(super) entries: Key,
     pub(super) is_unique: bool,
+    /// The row version of the last schema record in which this index was found to be finished, or 0.
+    pub(super) finished_in: AtomicU64,
+    decode: Decode,
     extract: Extract,
 }
 
 impl RawTable {
     pub(super) fn new(client: &Client, name: &str, format_key: FormatKey, recode: Option<Recode>) -> Result<Self, Error> {
         check_name("table", name, "/.")?;
+        let rows = Key::new(format!("{name}/.rows/"));
+        let schema_key = Bytes::from(format!("{name}/.schema"));
+        let witnesses = Witnesses::new(client, rows.clone(), schema_key.clone(), Key::new(format!("{name}/.schema-witness/")));
+
         Ok(Self {
             client: client.clone(),
             name: name.to_owned(),
-            rows: Key::new(format!("{name}/.rows/")),
-            schema_key: format!("{name}/.schema").into(),
+            rows,
+            schema_key,
             mixed_key: format!("{name}/.schema-mixed").into(),
             announced_for: AtomicU64::new(0),
+            hints: Mutex::default(),
+            witnesses,
             version: None,
             recode,
             format_key,
@@ -120,7 +137,7 @@ impl RawTable {
         self.version()?.ok_or_else(|| Reject::invalid(why()).into())
     }
 
-    pub(super) fn declare(&self, name: &str, is_unique: bool, extract: Extract) -> Result<Arc<RawIndex>, Error> {
+    pub(super) fn declare(&self, name: &str, is_unique: bool, decode: Decode, extract: Extract) -> Result<Arc<RawIndex>, Error> {
         self.version_for("an index")?;
         check_name("index", name, "/")?;
         let invalid = |why: &str| Reject::invalid(format!("the index `{name}` of the table `{}` {why}", self.name));
@@ -130,7 +147,8 @@ impl RawTable {
             return Err(invalid("is declared twice; clone the first one, or choose another name").into());
         }
         let entries = Key::new(format!("{}/.index/{name}/", self.name));
-        let index = Arc::new(RawIndex { name: name.to_owned(), entries, is_unique, extract });
+        let index =
+            Arc::new(RawIndex { name: name.to_owned(), entries, is_unique, finished_in: AtomicU64::new(0), decode, extract });
         indexes.push(Arc::clone(&index));
         Ok(index)
     }
@@ -170,10 +188,14 @@ impl RawTable {
         target.into()
     }
 
-    fn indexed_values(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<Vec<Key>, Error> {
+    pub(super) fn decode(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<Box<dyn Any>, Error> {
+        panics::catch(|| (index.decode)(value)).flatten().map_err(|why| self.undecodable(key, &why))
+    }
+
+    fn indexed_values(&self, index: &RawIndex, key: &Bytes, value: &dyn Any) -> Result<Vec<Key>, Error> {
         let panicked =
             |why| self.invalid(key, &format!("has no value for the index `{}`: {why}; correct the row or the code", index.name));
-        panics::catch(|| (index.extract)(value)).map_err(panicked)?.map_err(|why| self.undecodable(key, &why))
+        panics::catch(|| (index.extract)(value)).map_err(panicked)
     }
 
     /// Returns what follows the indexed value in the keys of a row's index entries.
@@ -181,17 +203,20 @@ impl RawTable {
         if index.is_unique { &[] } else { &row_key[self.rows.as_ref().len()..] }
     }
 
-    /// Returns the keys of the index entries that a row should have. They are derived from the encoded value, so that writers and
-    /// readers agree even if the codec drops a field.
-    fn entries(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<BTreeSet<Bytes>, Error> {
-        let suffix = self.entry_suffix(index, key);
-        let values = self.indexed_values(index, key, value)?;
-        Ok(values.iter().map(|value| [index.entries.as_ref(), value.as_ref(), suffix].concat().into()).collect())
+    fn entry_keys(&self, index: &RawIndex, row_key: &[u8], values: &[Key]) -> BTreeSet<Bytes> {
+        let suffix = self.entry_suffix(index, row_key);
+        values.iter().map(|value| [index.entries.as_ref(), value.as_ref(), suffix].concat().into()).collect()
     }
 
-    /// Like [`RawTable::entries`], but fails if an entry is too long to be stored.
+    /// Returns the keys of the index entries that a row should have, or fails if one is too long to be stored. They are derived
+    /// from the encoded value, so that writers and readers agree even if the codec drops a field.
     pub(super) fn storable_entries(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<BTreeSet<Bytes>, Error> {
-        let entries = self.entries(index, key, value)?;
+        self.entries_of_decoded(index, key, self.decode(index, key, value)?.as_ref())
+    }
+
+    /// Like [`RawTable::storable_entries`], for the result of [`RawTable::decode`].
+    pub(super) fn entries_of_decoded(&self, index: &RawIndex, key: &Bytes, value: &dyn Any) -> Result<BTreeSet<Bytes>, Error> {
+        let entries = self.entry_keys(index, key, &self.indexed_values(index, key, value)?);
         let limit = limits::KEY_BYTES_MAX;
         let Some(size) = entries.iter().map(Bytes::len).find(|size| *size > limit) else { return Ok(entries) };
         let why =
@@ -199,19 +224,41 @@ impl RawTable {
         Err(self.invalid(key, &why))
     }
 
+    fn has_value(&self, index: &RawIndex, row_key: &[u8], entry_key: &[u8], values: &[Key]) -> bool {
+        let suffix = self.entry_suffix(index, row_key);
+        let indexed = entry_key.strip_prefix(index.entries.as_ref()).and_then(|rest| rest.strip_suffix(suffix));
+        indexed.is_some_and(|indexed| values.iter().any(|value| value.as_ref() == indexed))
+    }
+
     /// Returns whether a row really has the indexed value of an entry that points to it. A row that does not decode is assumed to
     /// have that value.
     pub(super) fn confirms(&self, index: &RawIndex, row: &Row, entry_key: &Bytes) -> bool {
-        let Ok(values) = self.indexed_values(index, &row.key, &row.value) else { return true };
-        let suffix = self.entry_suffix(index, &row.key);
-        let indexed = entry_key.strip_prefix(index.entries.as_ref()).and_then(|rest| rest.strip_suffix(suffix));
-        indexed.is_some_and(|indexed| values.iter().any(|value| value.as_ref() == indexed))
+        let values =
+            self.decode(index, &row.key, &row.value).and_then(|value| self.indexed_values(index, &row.key, value.as_ref()));
+        let Ok(values) = values else { return true };
+        self.has_value(index, &row.key, entry_key, &values)
     }
 
     /// Returns whether a query of the entries in `selection` finds a row at this entry. That is the first of the row's entries
     /// which the query meets, so it finds no row twice. Fails if the row's indexed values are unknown.
     pub(super) fn is_found_at(&self, index: &RawIndex, selection: &Span, row: &Row, entry_key: &Bytes) -> Result<bool, Error> {
-        let entries = self.entries(index, &row.key, &row.value)?;
+        self.is_decoded_found_at(index, selection, (&row.key, self.decode(index, &row.key, &row.value)?.as_ref()), entry_key)
+    }
+
+    /// Like [`RawTable::is_found_at`], for a row's key and its value in the table's type.
+    pub(super) fn is_decoded_found_at(
+        &self,
+        index: &RawIndex,
+        selection: &Span,
+        (key, value): (&Bytes, &dyn Any),
+        entry_key: &Bytes,
+    ) -> Result<bool, Error> {
+        let values = self.indexed_values(index, key, value)?;
+        if values.len() == 1 {
+            return Ok(selection.contains(entry_key) && self.has_value(index, key, entry_key, &values));
+        }
+
+        let entries = self.entry_keys(index, key, &values);
         let mut selected = entries.iter().filter(|entry| selection.contains(entry));
         Ok(Some(entry_key) == if selection.reverse { selected.next_back() } else { selected.next() })
     }

@@ -1,11 +1,13 @@
 //! Typed ranges of a table or an index, and the stream of their rows.
 
+use std::any::Any;
 use std::fmt;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use kontiki_client::{Key, Transaction};
@@ -175,8 +177,23 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
         self.after.iter().fold(self.span.clone(), Span::after)
     }
 
+    /// Decodes a row once, both to verify its entry and for the caller.
+    fn decode_if_found(&self, index: &RawIndex, selection: &Span, entry_key: &Bytes, row: &Row) -> Result<Option<(K, V)>, Error> {
+        let (key, value) = self.table.row(&row.key, &row.value)?;
+        let is_found = self.table.raw.is_decoded_found_at(index, selection, (&row.key, &value as &dyn Any), entry_key)?;
+        Ok(is_found.then_some((key, value)))
+    }
+
     async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {
-        let rows = Arc::clone(&self.table.raw).fetch(tx, self.index.clone(), self.selection()).await?;
+        let selection = self.selection();
+        if let Some(index) = self.index.as_ref().filter(|_| tx.is_none())
+            && let Some(lookup) = self.table.raw.short_lookup(index, &selection).await?
+            && let Some(rows) = lookup.select(|entry_key, row| self.decode_if_found(index, &selection, &entry_key, &row))
+        {
+            return Ok(rows);
+        }
+
+        let rows = Arc::clone(&self.table.raw).fetch(tx, self.index.clone(), selection).await?;
         let mut decoded = Vec::with_capacity(rows.len());
         for row in rows {
             decoded.push(self.table.row(&row.key, &row.value)?);

@@ -14,6 +14,8 @@ use super::layout::{RawIndex, RawTable, Span};
 
 /// The maximum number of keys that an index lookup or an index check reads at a time.
 pub(super) const PAGE_KEYS_MAX: usize = 1024;
+/// A query of up to this many index entries needs no snapshot.
+const SHORT_ENTRIES_MAX: u64 = 128;
 
 /// The state of the store that reads see. Only with `Latest` can it differ from read to read.
 pub(super) enum Source<'a> {
@@ -73,6 +75,27 @@ impl<T> Fetcher<T> {
             }
         }
         Ok(self.read.pop_front())
+    }
+}
+
+/// The first index entries of a query, from one linearizable state.
+pub(super) struct ShortLookup {
+    /// The key of each entry whose row exists, with that row.
+    rows: Vec<(Bytes, Row)>,
+    /// Whether the query has no further entries.
+    is_complete: bool,
+    limit: u64,
+}
+
+impl ShortLookup {
+    /// Converts the rows that the query finds. Returns `None` if it needs more entries, or meets a bad row. The caller then reads
+    /// a snapshot, which handles both.
+    pub(super) fn select<T>(self, found: impl Fn(Bytes, Row) -> Result<Option<T>, Error>) -> Option<Vec<T>> {
+        let mut items = Vec::with_capacity(self.rows.len());
+        for (entry_key, row) in self.rows {
+            items.extend(found(entry_key, row).ok()?);
+        }
+        (self.is_complete || items.len() as u64 == self.limit).then_some(items)
     }
 }
 
@@ -216,7 +239,7 @@ impl RawTable {
     /// Fails if the index may lack rows in the state that `source` reads.
     async fn check_finished(&self, source: &mut Source<'_>, index: &RawIndex) -> Result<(), Error> {
         let is_finished = match source.get(vec![self.schema_key.clone()]).await?.pop().flatten() {
-            Some(schema) => self.parse_schema(&schema)?.is_finished(index),
+            Some(record) => self.is_finished_in(&record, index)?,
             // A transaction need not depend on the range, because a concurrent first put conflicts on the record.
             None => source.is_vacant(Span::prefix(&self.rows).options()).await?,
         };
@@ -237,23 +260,70 @@ impl RawTable {
         })
     }
 
-    /// Like [`RawTable::look_up_in`], but outside a transaction. It reads the entry and then the row. If the
-    /// row has the indexed value, it is the only such row at that moment. Otherwise the lookup is repeated in a transaction,
-    /// because the value may have moved to another row between the two reads.
+    /// Like [`RawTable::look_up_in`], but outside a transaction. It reads the entry and then the row. If the row has the indexed
+    /// value, it is the only such row at that moment, however stale the entry was. Only an absent entry needs a quorum itself.
     pub(super) fn owner<'a>(&'a self, index: &'a RawIndex, entry_key: &'a Bytes) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
-            let mut rows = self.client.get_many([entry_key.clone(), self.schema_key.clone()]).await?;
-            let schema = rows.pop().flatten().map(|row| self.parse_schema(&row)).transpose()?;
-            let entry = rows.pop().flatten();
-            if schema.is_some_and(|schema| schema.is_finished(index)) {
+            if let Some(entry) = self.client.get_unconfirmed(entry_key).await?
+                && let Some(Some(row)) = self.get_if_finished(index, &self.target(&entry)).await?
+                && self.confirms(index, &row, entry_key)
+            {
+                return Ok(Some(row));
+            }
+
+            if let Some(entry) = self.get_if_finished(index, entry_key).await? {
                 let Some(entry) = entry else { return Ok(None) };
                 if let Some(row) = self.client.get(self.target(&entry)).await?.filter(|row| self.confirms(index, row, entry_key))
                 {
                     return Ok(Some(row));
                 }
             }
+
+            // The value may have moved to another row between the two reads.
             self.client.transact(async |tx| self.look_up_in(tx, index, entry_key).await).await
         })
+    }
+
+    /// Reads a key together with the record. Returns `None` unless that calls the index finished.
+    async fn get_if_finished(&self, index: &RawIndex, key: &[u8]) -> Result<Option<Option<Row>>, Error> {
+        let (row, Some(record)) = self.client.get_pair(key, &self.schema_key).await? else { return Ok(None) };
+        Ok(self.is_finished_in(&record, index)?.then_some(row))
+    }
+
+    /// Reads a few entries and their rows with one confirmation by a quorum. Returns `None` if the query needs a snapshot.
+    pub(super) fn short_lookup<'a>(
+        &'a self,
+        index: &'a RawIndex,
+        span: &'a Span,
+    ) -> BoxFuture<'a, Result<Option<ShortLookup>, Error>> {
+        Box::pin(async move {
+            if span.is_empty() {
+                return Ok(None);
+            }
+
+            let wanted = span.limit.min(SHORT_ENTRIES_MAX);
+            let keys_for = |entries: &[Row]| -> Option<Vec<Bytes>> {
+                let may_suffice = (entries.len() as u64) < wanted || wanted == span.limit;
+                may_suffice.then(|| entries.iter().map(|entry| self.target(entry)).chain([self.schema_key.clone()]).collect())
+            };
+            let found = self.client.scan_and_get(span.options().limit(wanted), &self.schema_key, &keys_for).await?;
+            let Some((entries, mut rows)) = found else { return Ok(None) };
+
+            let Some(record) = rows.pop().flatten() else { return Ok(None) };
+            if !self.is_finished_in(&record, index)? {
+                return Err(self.unfinished(index));
+            }
+
+            let is_complete = (entries.len() as u64) < wanted;
+            let rows = entries.into_iter().zip(rows).filter_map(|(entry, row)| Some((entry.key, row?))).collect();
+            Ok(Some(ShortLookup { rows, is_complete, limit: span.limit }))
+        })
+    }
+
+    /// Like [`RawTable::page`], if a short lookup suffices.
+    async fn short_rows(&self, index: &RawIndex, selection: &Span, span: &Span) -> Result<Option<Vec<(Bytes, Row)>>, Error> {
+        let Some(lookup) = self.short_lookup(index, span).await? else { return Ok(None) };
+        Ok(lookup.select(|entry_key, row| Ok(self.is_found_at(index, selection, &row, &entry_key)?.then_some((entry_key, row)))))
     }
 
     /// Returns a version that includes all acknowledged writes to the rows, and to the index entries from `first_entry` on. A
@@ -326,6 +396,12 @@ impl RawTable {
         span: Span,
     ) -> BoxFuture<'static, Result<Vec<(Bytes, Row)>, Error>> {
         Box::pin(async move {
+            if let Some(index) = &index
+                && let Some(rows) = self.short_rows(index, &selection, &span).await?
+            {
+                return Ok(rows);
+            }
+
             let mut source = self.source(None, index.as_deref(), &span).await?;
             let Some(index) = index else {
                 return Ok(source.scan(span.options()).await?.into_iter().map(|row| (row.key.clone(), row)).collect());
@@ -343,6 +419,12 @@ impl RawTable {
         span: Span,
     ) -> BoxFuture<'_, Result<u64, Error>> {
         Box::pin(async move {
+            if let Some(index) = index.as_ref().filter(|_| tx.is_none())
+                && let Some(rows) = self.short_rows(index, &span, &span).await?
+            {
+                return Ok(rows.len() as u64);
+            }
+
             let mut source = self.source(tx, index.as_deref(), &span).await?;
             let keys = span.options().keys_only();
             match (index, &source) {

@@ -11,8 +11,9 @@ use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
 use parking_lot::Mutex;
 
 use super::entries::UniqueViolation;
+use super::expiry::Expiry;
 use super::layout::{RawIndex, RawTable, Span};
-use super::write::{Expiry, Unknown};
+use super::write::Unknown;
 
 /// The maximum number of rows that are compared and written concurrently.
 const CONCURRENT_ROWS_MAX: usize = 64;

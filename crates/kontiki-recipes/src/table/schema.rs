@@ -1,16 +1,21 @@
 //! The schema record of a versioned table, which says who may write, and which indexes are complete.
 //!
-//! **Invariant:** every put maintains each index that the record lists. A writer reads the record in its transaction, and if it
-//! lacks a listed index, it removes that index from the record in the same commit.
+//! **Invariant:** every put maintains each index that the record lists. A write is conditional on the record or on a witness
+//! for it. A writer that lacks a listed index removes that index from the record in the same commit.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
+use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kontiki_client::Transaction;
-use kontiki_types::{Error, ErrorKind, Reject, Row};
+use kontiki_types::{Error, ErrorKind, Reject, Row, Version};
 use serde::{Deserialize, Serialize};
 
+use super::hints::Record;
 use super::layout::{RawIndex, RawTable, Span};
+use super::witness::Witness;
 use crate::schema_error::SchemaError;
 
 /// The content of `NAME/.schema`. A field that a later release adds may restrict writers, so it must not be ignored.
@@ -52,7 +57,34 @@ pub(super) struct Admitted {
     pub(super) is_changed: bool,
 }
 
+/// Lets a write rely on a record that an earlier call has read. The write must be conditional on the witness, or else on the record.
+pub(super) struct Permit {
+    pub(super) record: Arc<Record>,
+    pub(super) witness: Option<Witness>,
+}
+
 impl RawTable {
+    pub(super) fn permit(&self, key: &Bytes) -> Option<Permit> {
+        let record = self.hints.lock().record.clone()?;
+        // Until its version has upgraded the table, a handle must expect the upgrade of a lower one, which may revoke nothing.
+        let witness = if record.is_own { self.witnesses.find(key, record.row.version) } else { None };
+        Some(Permit { record, witness })
+    }
+
+    /// Returns whether a stored record calls an index finished.
+    pub(super) fn is_finished_in(&self, record: &Row, index: &RawIndex) -> Result<bool, Error> {
+        // A transaction's own writes have no version yet.
+        if record.version != Version::ZERO && index.finished_in.load(Relaxed) == record.version.0 {
+            return Ok(true);
+        }
+
+        let is_finished = self.parse_schema(record)?.is_finished(index);
+        if is_finished {
+            index.finished_in.store(record.version.0, Relaxed);
+        }
+        Ok(is_finished)
+    }
+
     pub(super) fn parse_schema(&self, row: &Row) -> Result<Schema, Error> {
         serde_json::from_slice(&row.value).map_err(|why| {
             let why = format!(
@@ -73,7 +105,27 @@ impl RawTable {
         let Some(row) = tx.get(self.schema_key.clone()).await? else {
             return Ok(Admitted { schema: self.first_schema(version).await?, is_changed: true });
         };
-        let mut schema = self.parse_schema(&row)?;
+        let admitted = self.admit_record(&row, version)?;
+        self.remember(row, &admitted, version);
+        Ok(admitted)
+    }
+
+    /// Keeps a record for later permits, unless a write would have to change it.
+    fn remember(&self, row: Row, Admitted { schema, is_changed }: &Admitted, version: u32) {
+        let mut hints = self.hints.lock();
+        if hints.record.as_ref().is_some_and(|record| record.row.version == row.version) {
+            return;
+        }
+
+        let is_settled = !is_changed && schema.contended.is_none() && row.version != Version::ZERO;
+        let is_finished = self.seal().iter().all(|index| schema.is_finished(index));
+        let record = Record { row, is_own: schema.version == version, has_indexes: !schema.indexes.is_empty(), is_finished };
+        hints.record = is_settled.then(|| Arc::new(record));
+    }
+
+    /// Checks that a record lets this handle write.
+    pub(super) fn admit_record(&self, row: &Row, version: u32) -> Result<Admitted, Error> {
+        let mut schema = self.parse_schema(row)?;
         let table = &self.name;
         if version < schema.min_version {
             let why = format!(

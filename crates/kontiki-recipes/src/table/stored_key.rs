@@ -20,7 +20,7 @@ pub enum TablePart<'a> {
     Row,
     /// An entry of the index with this name. Its value is the tuple of its row.
     Entry(&'a str),
-    /// The schema record, or the state of a rollout or an upgrade.
+    /// The schema record, the listing of a witness, or the state of a rollout or an upgrade.
     Record,
 }
 
@@ -37,7 +37,8 @@ impl<'a> TableKey<'a> {
             let index = str::from_utf8(&rest[..length]).ok()?;
             return Some(Self { table, part: TablePart::Entry(index), tuple: &rest[length + 1..] });
         }
-        matches!(rest, b"schema" | b"schema-mixed" | b"upgrade").then_some(Self { table, part: TablePart::Record, tuple: &[] })
+        let is_record = matches!(rest, b"schema" | b"schema-mixed" | b"upgrade") || rest.starts_with(b"schema-witness/");
+        is_record.then_some(Self { table, part: TablePart::Record, tuple: &[] })
     }
 
     /// Returns the name of the only table whose keys could surround this key, such as the bound of a range.

@@ -1,22 +1,27 @@
 //! Upgrades a table while its writers continue, as a series of small transactions:
 //!
 //! ```text
-//!   shut out lower versions --> rewrite and index the rows --> delete stale entries --> finish the indexes
+//!   shut out lower versions --> revoke the witnesses --> rewrite and index the rows --> delete stale entries --> finish
 //! ```
 //!
 //! **Invariant:** each page commits together with the position after it. A row is therefore changed at most once for each
 //! version, however many upgrades run or are interrupted.
 
+mod pipeline;
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use kontiki_client::{Key, ScanOptions, Transaction, WriteBatch};
-use kontiki_types::{Error, ErrorKind, Reject, Row, key};
+use kontiki_types::{Error, ErrorKind, Reject, Row, Version, key};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::entries::{Action, Edit};
 use super::layout::{RawIndex, RawTable};
 use super::read::{Fetcher, Source};
 use super::schema::{Admitted, Listed, Schema};
@@ -43,12 +48,28 @@ struct Position {
     changed_until: Bytes,
 }
 
+impl Position {
+    fn encode(&self) -> Key {
+        Key::tuple((&self.next, &self.changed_until))
+    }
+}
+
+/// Consecutive rows or index entries of one partition.
+struct Page {
+    rows: Vec<Row>,
+    /// The key at which the next page starts.
+    next: Bytes,
+    version: Version,
+}
+
 /// The outcome of one transaction.
 enum Step {
     /// The upgrade has reached this position, and has rewritten this many more rows.
     Advanced(Position, u64),
     /// Another upgrade has moved the position.
     Overtaken(Position),
+    /// No witness stands for a record before this version any more.
+    Revoked(Version),
     /// The writers of a row were asked to pause.
     PausedWriters,
     Finished,
@@ -63,45 +84,78 @@ struct Upgrade<'a> {
     page_keys: u64,
     /// The number of consecutive conflicts of pages with one key.
     conflicts: u32,
+    position_key: Bytes,
+    /// The version of the record after which this call has last revoked the witnesses.
+    revoked_after: Version,
+    /// Whether a finished index has lacked an entry. Its function may have changed, so it may have stale entries too.
+    has_found_missing: AtomicBool,
+    rewritten: u64,
+    /// When the position last moved.
+    advanced: Instant,
 }
 
 impl RawTable {
     pub(super) fn upgrade<'a>(&'a self, change: Change<'a>) -> BoxFuture<'a, Result<u64, Error>> {
         Box::pin(async move {
             let version = self.version_for("an upgrade")?;
-            Upgrade { table: self, version, change, seen: None, page_keys: PAGE_KEYS_MAX, conflicts: 0 }.run().await
+            let upgrade = Upgrade {
+                table: self,
+                version,
+                change,
+                seen: None,
+                page_keys: PAGE_KEYS_MAX,
+                conflicts: 0,
+                position_key: format!("{}/.upgrade", self.name).into(),
+                revoked_after: Version::ZERO,
+                has_found_missing: AtomicBool::new(false),
+                rewritten: 0,
+                advanced: Instant::now(),
+            };
+            upgrade.run().await
         })
     }
 }
 
 impl Upgrade<'_> {
     async fn run(mut self) -> Result<u64, Error> {
-        let mut rewritten = 0;
-        let mut advanced = Instant::now();
         loop {
-            match self.attempt().await {
-                Ok(Step::Finished) => return Ok(rewritten),
+            let step = self.attempt().await;
+            let is_stalled = self.advanced.elapsed() >= STALL_MAX;
+            match step {
+                Ok(Step::Finished) => return Ok(self.rewritten),
                 Ok(Step::PausedWriters) => {}
+                Ok(Step::Revoked(record)) => self.revoked_after = record,
                 Ok(Step::Advanced(position, rows)) => {
-                    self.seen = Some(position);
-                    self.conflicts = 0;
-                    advanced = Instant::now();
+                    self.note_progress(position.clone(), rows);
                     self.page_keys = (self.page_keys + self.page_keys.div_ceil(4)).min(PAGE_KEYS_MAX);
-                    rewritten += rows;
+
+                    // After a failure of the pipeline, several transactions must succeed before it gets another chance.
+                    if self.page_keys == PAGE_KEYS_MAX
+                        && self.is_amid_rows(&position)
+                        && let Err(error) = self.pipeline(position).await
+                    {
+                        tracing::debug!(%error, table = self.table.name, "an upgrade continues with transactions");
+                        self.page_keys /= 2;
+                    }
                 }
                 Ok(Step::Overtaken(position)) => {
-                    self.seen = Some(position);
-                    self.conflicts = 0;
-                    advanced = Instant::now();
+                    self.note_progress(position, 0);
                     sleep(TAKE_OVER_AFTER).await;
                 }
                 // Smaller pages also single out a bad row, and commit those before it.
-                Err(_) if self.page_keys > 1 && advanced.elapsed() < STALL_MAX => self.page_keys /= 2,
-                Err(error) if !error.is_transient() || advanced.elapsed() >= STALL_MAX => return Err(error),
+                Err(_) if self.page_keys > 1 && !is_stalled => self.page_keys /= 2,
+                Err(error) if !error.is_transient() || is_stalled => return Err(error),
                 Err(error) if error.kind() == ErrorKind::Conflict && self.conflicts < CONFLICTS_MAX => self.conflicts += 1,
                 Err(_) => sleep(RETRY_AFTER / 4).await,
             }
         }
+    }
+
+    fn note_progress(&mut self, position: Position, rewritten: u64) {
+        self.seen = Some(position);
+        self.conflicts = 0;
+        self.advanced = Instant::now();
+        self.rewritten += rewritten;
     }
 
     /// Runs a step once. A conflict is returned instead of retried, so that the next page can be smaller.
@@ -116,32 +170,56 @@ impl Upgrade<'_> {
                 first_run.lock().take().ok_or_else(conflict)?;
                 self.step(tx).await
             });
-            stepped.await
+            let step = stepped.await?;
+            if let Step::Revoked(_) = step {
+                self.table.witnesses.revoke().await?;
+            }
+            Ok(step)
         })
     }
 
     async fn step(&self, tx: &mut Transaction) -> Result<Step, Error> {
         let table = self.table;
-        let position_key = Bytes::from(format!("{}/.upgrade", self.table.name));
+        let position_key = self.position_key.clone();
         let stored = tx.batch_get([&table.schema_key[..], &position_key[..]]).await?.pop().flatten();
         let Admitted { mut schema, is_changed } = table.admit(tx, self.version).await?;
         let before = schema.clone();
-        let has_begun = schema.min_version == self.version && table.seal().iter().all(|index| schema.listed(index).is_some());
+        let has_begun = self.has_begun(&schema);
+        let record = tx.row_before_writes(&table.schema_key).map_or(Version::ZERO, |record| record.version);
         let step = match stored.map(|row| self.parse(&row)).transpose()? {
             Some(position) if has_begun && self.seen.as_ref() != Some(&position) => Step::Overtaken(position),
+            // Whoever moves the position beyond the first row has revoked the witnesses.
+            Some(position) if has_begun && position.next == table.rows.as_ref() && record != self.revoked_after => {
+                Step::Revoked(record)
+            }
             Some(position) if has_begun => self.advance(tx, &mut schema, position).await?,
             None if has_begun && schema.indexes.values().all(|listed| listed.finished) => return Ok(Step::Finished),
             position => Step::Advanced(self.begin(&mut schema, position)?, 0),
         };
         match &step {
-            Step::Advanced(position, _) => tx.put(position_key, Key::tuple((&position.next, &position.changed_until))),
+            Step::Advanced(position, _) => tx.put(position_key, position.encode()),
             Step::Finished => tx.delete(position_key),
-            Step::Overtaken(_) | Step::PausedWriters => {}
+            Step::Overtaken(_) | Step::Revoked(_) | Step::PausedWriters => {}
         }
         if is_changed || schema != before {
             table.put_schema(tx, &schema);
         }
         Ok(step)
+    }
+
+    fn has_begun(&self, schema: &Schema) -> bool {
+        schema.min_version == self.version && self.table.seal().iter().all(|index| schema.listed(index).is_some())
+    }
+
+    /// Returns whether the first page of rows is done, but not the last.
+    fn is_amid_rows(&self, position: &Position) -> bool {
+        position.next.strip_prefix(self.table.rows.as_ref()).is_some_and(|rest| !rest.is_empty())
+    }
+
+    /// Returns the position after a page of rows that ends at `next`.
+    fn after_rows(&self, position: &Position, next: Bytes) -> Position {
+        let changed_until = position.changed_until.clone().max(next.clone());
+        Position { next: if next < self.table.rows.range().1 { next } else { Bytes::new() }, changed_until }
     }
 
     fn parse(&self, row: &Row) -> Result<Position, Error> {
@@ -174,11 +252,12 @@ impl Upgrade<'_> {
     }
 
     /// Processes the page at a position. The rows come first, and then the indexes in the order of their keys.
-    async fn advance(&self, tx: &mut Transaction, schema: &mut Schema, mut position: Position) -> Result<Step, Error> {
+    async fn advance(&self, tx: &mut Transaction, schema: &mut Schema, position: Position) -> Result<Step, Error> {
         let table = self.table;
         let paused = schema.contended.take();
         let in_rows = position.next.starts_with(table.rows.as_ref());
         let left = table.seal().iter().filter(|index| position.next < index.entries.range().1);
+        let left = left.filter(|index| !schema.is_finished(index) || self.has_found_missing.load(Relaxed));
         let index = left.min_by_key(|index| index.entries.clone());
         let (start, end) = match index {
             _ if in_rows => table.rows.range(),
@@ -189,7 +268,7 @@ impl Upgrade<'_> {
             }
         };
 
-        let (page, next) = self.page(start.max(position.next.clone()), end.clone()).await?;
+        let Page { rows: page, next, .. } = self.page(start.max(position.next.clone()), end, self.page_keys).await?;
         if let Some(first) = page.first().filter(|_| self.conflicts >= CONFLICTS_MAX) {
             let contended = Some(crc32fast::hash(&if in_rows { first.key.clone() } else { table.target(first) }));
             if contended != paused {
@@ -203,15 +282,13 @@ impl Upgrade<'_> {
             return Ok(Step::Advanced(Position { next, ..position }, 0));
         }
 
-        let rewritten = self.rewrite(tx, page, &position.changed_until).await?;
-        position.changed_until = position.changed_until.max(next.clone());
-        position.next = if next < end { next } else { Bytes::new() };
-        Ok(Step::Advanced(position, rewritten))
+        let rewritten = self.rewrite(tx, schema, page, &position.changed_until).await?;
+        Ok(Step::Advanced(self.after_rows(&position, next), rewritten))
     }
 
-    /// Returns a page of a range, and the key at which the next one starts. The scan is not part of the transaction, because only
-    /// writers of the new version can still insert keys.
-    async fn page(&self, start: Bytes, mut end: Bytes) -> Result<(Vec<Row>, Bytes), Error> {
+    /// Returns the first page of a range. The scan is not part of the transaction, because only writers of the new version can
+    /// still insert keys.
+    async fn page(&self, start: Bytes, mut end: Bytes, keys_max: u64) -> Result<Page, Error> {
         // A scan over several partitions would cost a log entry in each of them, for every page.
         let client = &self.table.client;
         let internal = |user: &[u8]| key::internal(client.namespace_id(), user);
@@ -220,18 +297,31 @@ impl Upgrade<'_> {
         {
             end = partition.range.end.slice(key::NAMESPACE_PREFIX_BYTES..);
         }
-        let page = client.scan_pages(ScanOptions::range(start, end.clone()).limit(self.page_keys)).try_next().await?;
-        let (rows, resume) = page.map(|page| (page.rows, page.resume)).unwrap_or_default();
-        Ok((rows, resume.unwrap_or(end)))
+        let page = client.scan_pages(ScanOptions::range(start, end.clone()).limit(keys_max)).try_next().await?;
+        let (rows, resume, version) = page.map(|page| (page.rows, page.resume, page.version)).unwrap_or_default();
+        Ok(Page { rows, next: resume.unwrap_or(end), version })
     }
 
-    async fn rewrite(&self, tx: &mut Transaction, page: Vec<Row>, changed_until: &Bytes) -> Result<u64, Error> {
+    /// Returns the new value of a row, and what that means for its entries.
+    fn change_row(&self, row: &Row, changed_until: &Bytes) -> Result<(Bytes, Vec<Edit>), Error> {
+        let value = if row.key < changed_until { row.value.clone() } else { (self.change)(row)? };
+        self.table.edits(&row.key, Some(&row.value), Some(&value)).map(|edits| (value, edits))
+    }
+
+    /// Records an edit whose entry does not exist yet.
+    fn note_missing(&self, schema: &Schema, edit: &Edit) {
+        if edit.action == Action::Keep && schema.is_finished(&edit.index) {
+            self.has_found_missing.store(true, Relaxed);
+        }
+    }
+
+    async fn rewrite(&self, tx: &mut Transaction, schema: &Schema, page: Vec<Row>, changed_until: &Bytes) -> Result<u64, Error> {
         let mut edits = Vec::new();
         let mut rewritten = 0;
         let keys: Vec<_> = page.into_iter().map(|row| row.key).collect();
         for row in tx.batch_get(keys).await?.into_iter().flatten() {
-            let value = if row.key < changed_until { row.value.clone() } else { (self.change)(&row)? };
-            edits.extend(self.table.edits(&row.key, Some(&row.value), Some(&value))?);
+            let (value, own_edits) = self.change_row(&row, changed_until)?;
+            edits.extend(own_edits);
             if value != row.value {
                 tx.also(WriteBatch::new().put_keeping_ttl(row.key, value));
                 rewritten += 1;
@@ -239,6 +329,7 @@ impl Upgrade<'_> {
         }
         // Each edit must see those before it, because two rows of the page may have the same unique value.
         for edit in self.table.prepare(tx, edits).await? {
+            self.note_missing(schema, &edit);
             if self.table.is_needed(tx, &edit).await? {
                 self.table.apply(tx, edit);
             }

@@ -1,4 +1,4 @@
-//! Changes a row together with its index entries.
+//! Changes a row together with its index entries, in a transaction. A call without one first tries a direct write.
 
 use std::time::Duration;
 
@@ -9,41 +9,20 @@ use kontiki_types::{Error, ErrorKind, Row, Version};
 use tokio::time::sleep;
 
 use super::entries::Action;
+use super::expiry::Expiry;
 use super::layout::RawTable;
-use super::schema::Admitted;
+use super::schema::{Admitted, Permit};
 use crate::schema_error::SchemaError;
 use crate::unknown_fields;
 
 /// How long the writers of a row pause for an upgrade that they keep from committing. It covers several round trips.
 const PAUSE_FOR_UPGRADE: Duration = Duration::from_millis(200);
 
-/// When a row expires after a put.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Expiry {
-    Never,
-    After(Duration),
-    Unchanged,
-}
-
 /// What a put does with the content of the stored row that the table's type does not know.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unknown {
     Keep,
     Discard,
-}
-
-impl Expiry {
-    fn batch(self, key: Bytes, value: Bytes) -> WriteBatch {
-        match self {
-            Self::Never => WriteBatch::new().put(key, value),
-            Self::After(ttl) => WriteBatch::new().put_for(ttl, key, value),
-            Self::Unchanged => WriteBatch::new().put_keeping_ttl(key, value),
-        }
-    }
-
-    fn put_in(self, tx: &mut Transaction, key: Bytes, value: Bytes) {
-        if self == Self::Never { tx.put(key, value) } else { tx.also(self.batch(key, value)) }
-    }
 }
 
 impl RawTable {
@@ -59,6 +38,10 @@ impl RawTable {
                 self.check_may_expire(&key)?;
             }
 
+            if tx.is_none() && self.version()?.is_some() && self.try_put(&key, &value, expiry).await?.is_some() {
+                return Ok(());
+            }
+
             if tx.is_none() && self.version()?.is_some() && self.replaces_whole_row(&value) {
                 return self.client.transact(async |tx| self.overwrite(tx, &key, &value, expiry).await).await;
             }
@@ -67,7 +50,7 @@ impl RawTable {
                 return self.replace(tx, key, Some(value), expiry).await.map(drop);
             }
 
-            let Some(tx) = tx else { return self.client.write(expiry.batch(key, value)).await.map(drop) };
+            let Some(tx) = tx else { return self.client.write(expiry.put(WriteBatch::new(), key, value)).await.map(drop) };
             expiry.put_in(tx, key, value);
             Ok(())
         })
@@ -86,6 +69,10 @@ impl RawTable {
     /// Puts a row if it has a version, or is absent for `Version::ZERO`. Returns the version of the write.
     pub(super) fn put_if(&self, expected: Version, row: (Bytes, Bytes)) -> BoxFuture<'_, Result<Version, Error>> {
         Box::pin(async move {
+            if let Some(version) = self.try_put_if(expected, &row.0, &row.1).await? {
+                return Ok(version);
+            }
+
             let ((), version) = self.client.transact_with(async |tx| self.put_if_in(tx, expected, row.clone()).await).await?;
             version.ok_or_else(|| Error::new(ErrorKind::Internal, "the transaction of a put has written nothing"))
         })
@@ -122,8 +109,10 @@ impl RawTable {
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         let key = key.clone();
         Box::pin(async move {
-            let keys: Vec<_> = self.version()?.map(|_| self.schema_key.clone()).into_iter().chain([key]).collect();
-            Ok(tx.batch_get(keys).await?.pop().flatten())
+            if self.version()?.is_some() {
+                self.prefetch(tx, &key).await?;
+            }
+            tx.get(key).await
         })
     }
 
@@ -141,6 +130,9 @@ impl RawTable {
         Box::pin(async move {
             self.check_may_expire(&key)?;
             let Some(version) = self.version()? else { return self.client.touch(key, ttl).await };
+            if self.try_touch(&key, ttl).await?.is_some() {
+                return Ok(true);
+            }
 
             let touched = self.client.transact(async |tx| {
                 self.admit(tx, version).await?;
@@ -159,6 +151,11 @@ impl RawTable {
             tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
             if self.version()?.is_none() && tx.is_none() {
                 return Ok(self.client.delete(key).await?.existed);
+            }
+            if tx.is_none()
+                && let Some(existed) = self.try_delete(&key).await?
+            {
+                return Ok(existed);
             }
             self.replace(tx, key, None, Expiry::Never).await
         })
@@ -238,7 +235,10 @@ impl RawTable {
     /// Checks that a versioned handle may write a row, which is prefetched with the schema. Returns `None` for other handles.
     async fn admit_write(&self, tx: &mut Transaction, key: &Bytes) -> Result<Option<Admitted>, Error> {
         let Some(version) = self.version()? else { return Ok(None) };
-        tx.batch_get([&key[..], &self.schema_key[..]]).await?;
+        if let Some(record) = self.prefetch(tx, key).await? {
+            return self.admit_record(&record, version).map(Some);
+        }
+
         let mut admitted = self.admit(tx, version).await?;
         if admitted.schema.contended.take_if(|hash| *hash == crc32fast::hash(key)).is_some() {
             // The commit ends the pause for all writers, because the upgrade may have died.
@@ -246,6 +246,22 @@ impl RawTable {
             sleep(PAUSE_FOR_UPGRADE).await;
         }
         Ok(Some(admitted))
+    }
+
+    /// Reads a row together with a witness, and returns the record for which that stands. Otherwise it reads the record itself.
+    async fn prefetch(&self, tx: &mut Transaction, key: &Bytes) -> Result<Option<Row>, Error> {
+        if tx.row_before_writes(&self.schema_key).is_none()
+            && let Some(Permit { record, witness: Some(witness) }) = self.permit(key)
+        {
+            let found = tx.batch_get(vec![key.clone(), witness.key.clone()]).await?.pop().flatten();
+            if found.is_some_and(|row| row.version == witness.version) {
+                return Ok(Some(record.row.clone()));
+            }
+            self.witnesses.forget(&witness);
+        }
+
+        tx.batch_get(vec![key.clone(), self.schema_key.clone()]).await?;
+        Ok(None)
     }
 
     /// Adds the content of the old JSON row that the table's type does not know to its new value.

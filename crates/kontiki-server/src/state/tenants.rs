@@ -333,7 +333,10 @@ impl Ticket<'_> {
                 let bytes = rows.iter().flatten().map(size).sum();
                 (if bytes > rows_bytes_max { 0 } else { bytes }, None)
             }
-            ReadData::Page { rows, .. } => (rows.iter().map(size).sum(), Some(rows.len())),
+            ReadData::Page { rows, .. } => {
+                let bytes = rows.iter().map(size).sum();
+                (if bytes > rows_bytes_max { 0 } else { bytes }, Some(rows.len()))
+            }
             ReadData::Changes { changes, .. } => {
                 let sizes = changes.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, |value| value.len()));
                 (sizes.sum(), Some(changes.len()))

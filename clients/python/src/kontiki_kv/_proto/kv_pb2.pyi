@@ -728,7 +728,7 @@ class StreamRequest(_message.Message):
     def __init__(self, calls: _Optional[_Iterable[_Union[StreamCall, _Mapping]]] = ...) -> None: ...
 
 class StreamCall(_message.Message):
-    __slots__ = ("id", "timeout_ms", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "on_behalf", "traceparent")
+    __slots__ = ("id", "timeout_ms", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "scan", "on_behalf", "traceparent")
     ID_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
@@ -740,6 +740,7 @@ class StreamCall(_message.Message):
     VALIDATE_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
+    SCAN_FIELD_NUMBER: _ClassVar[int]
     ON_BEHALF_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     id: int
@@ -753,9 +754,10 @@ class StreamCall(_message.Message):
     validate: ValidateRequest
     step: StepRequest
     pinned: PinnedRequest
+    scan: ScanRequest
     on_behalf: bytes
     traceparent: str
-    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., write: _Optional[_Union[WriteRequest, _Mapping]] = ..., clock: _Optional[_Union[ClockRequest, _Mapping]] = ..., validate: _Optional[_Union[ValidateRequest, _Mapping]] = ..., step: _Optional[_Union[StepRequest, _Mapping]] = ..., pinned: _Optional[_Union[PinnedRequest, _Mapping]] = ..., on_behalf: _Optional[bytes] = ..., traceparent: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., write: _Optional[_Union[WriteRequest, _Mapping]] = ..., clock: _Optional[_Union[ClockRequest, _Mapping]] = ..., validate: _Optional[_Union[ValidateRequest, _Mapping]] = ..., step: _Optional[_Union[StepRequest, _Mapping]] = ..., pinned: _Optional[_Union[PinnedRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., on_behalf: _Optional[bytes] = ..., traceparent: _Optional[str] = ...) -> None: ...
 
 class StreamResponse(_message.Message):
     __slots__ = ("answers",)
@@ -764,7 +766,7 @@ class StreamResponse(_message.Message):
     def __init__(self, answers: _Optional[_Iterable[_Union[StreamAnswer, _Mapping]]] = ...) -> None: ...
 
 class StreamAnswer(_message.Message):
-    __slots__ = ("id", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "failure")
+    __slots__ = ("id", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "scan", "failure")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     BATCH_GET_FIELD_NUMBER: _ClassVar[int]
@@ -775,6 +777,7 @@ class StreamAnswer(_message.Message):
     VALIDATE_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
+    SCAN_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetResponse
@@ -786,8 +789,9 @@ class StreamAnswer(_message.Message):
     validate: ValidateResponse
     step: StepResponse
     pinned: PinnedResponse
+    scan: ScanResponse
     failure: Failure
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., write: _Optional[_Union[WriteResponse, _Mapping]] = ..., clock: _Optional[_Union[ClockResponse, _Mapping]] = ..., validate: _Optional[_Union[ValidateResponse, _Mapping]] = ..., step: _Optional[_Union[StepResponse, _Mapping]] = ..., pinned: _Optional[_Union[PinnedResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., write: _Optional[_Union[WriteResponse, _Mapping]] = ..., clock: _Optional[_Union[ClockResponse, _Mapping]] = ..., validate: _Optional[_Union[ValidateResponse, _Mapping]] = ..., step: _Optional[_Union[StepResponse, _Mapping]] = ..., pinned: _Optional[_Union[PinnedResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
 
 class Failure(_message.Message):
     __slots__ = ("code", "message", "details")

@@ -252,7 +252,9 @@ impl Work {
         let mut response = result.unwrap_or_else(failure);
         let mut size = response.encoded_len();
         let size_max = match response {
-            Answer::Get(_) | Answer::BatchGet(_) => CARRIED_BYTES_MAX.min(self.service.local.rows_bytes_max as usize),
+            Answer::Get(_) | Answer::BatchGet(_) | Answer::Scan(_) => {
+                CARRIED_BYTES_MAX.min(self.service.local.rows_bytes_max as usize)
+            }
             _ => CARRIED_BYTES_MAX,
         };
         if size > size_max {
@@ -313,6 +315,7 @@ fn method_of(question: Option<&Question>) -> &'static str {
     match question {
         Some(Question::Get(_)) => "Kv/Get",
         Some(Question::BatchGet(_)) => "Kv/BatchGet",
+        Some(Question::Scan(_)) => "Kv/Scan",
         Some(Question::Put(_)) => "Kv/Put",
         Some(Question::Delete(_)) => "Kv/Delete",
         Some(Question::Write(_)) => "Kv/Write",
@@ -329,7 +332,7 @@ fn method_of(question: Option<&Question>) -> &'static str {
 fn dropped(answer: &Answer) -> Option<CallError> {
     let what = "bytes of answers that the caller has not read".to_owned();
     match answer {
-        Answer::Get(_) | Answer::BatchGet(_) => {
+        Answer::Get(_) | Answer::BatchGet(_) | Answer::Scan(_) => {
             Some(Retry::Overloaded { what, limit: STREAM_BYTES_MAX as u64, retry_after_ms: 50 }.into())
         }
         // The dropped response may belong to a write, so the outcome is ambiguous.

@@ -98,6 +98,7 @@ impl KvService {
             Some(Question::Validate(request)) => self.answer_validate(request, time).await.map(Answer::Validate),
             Some(Question::Step(request)) => self.answer_step(request, time).await.map(Answer::Step),
             Some(Question::Pinned(request)) => self.answer_pinned(request, time).await.map(Answer::Pinned),
+            Some(Question::Scan(request)) => Box::pin(self.answer_scan(request, time)).await.map(Answer::Scan),
             None => Err(failed(Reject::invalid(
                 "the call has no request that this node knows; give it one of get, batch_get, put, delete, write, clock, validate",
             ))),
@@ -151,6 +152,14 @@ impl KvService {
             let seen = Box::pin(lookups(&client, space.id(), request.keys, level)).await.map_err(client_failed)?;
             let header = Some(header_with_token(self.local.this().node, &seen.token, seen.age_ms));
             Ok(v1::BatchGetResponse { header, lookups: seen.value, turns: Vec::new() })
+        })
+        .await
+    }
+
+    async fn answer_scan(&self, mut request: v1::ScanRequest, time: Duration) -> Result<v1::ScanResponse, Status> {
+        self.count("Kv/Scan", async {
+            self.space(&mut request)?;
+            self.scan_page(request, time).await
         })
         .await
     }

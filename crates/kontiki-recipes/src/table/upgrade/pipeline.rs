@@ -1,0 +1,154 @@
+//! Rewrites rows that nobody else writes, in large pages and without transactions. The next page is read and changed while the
+//! previous one commits.
+//!
+//! **Invariant:** a page commits only if its range, the record and the position are unchanged, and its new unique values are free.
+//! Any failure ends the pipeline, and leaves that page to the upgrade's transactions, which also name the cause.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use futures::future::{join, try_join};
+use kontiki_client::WriteBatch;
+use kontiki_types::{Error, ErrorKind, Row, limits};
+
+use super::{Position, Upgrade};
+use crate::table::entries::{Action, Edit};
+use crate::table::expiry::Expiry;
+use crate::table::read::{Fetcher, Source};
+use crate::table::schema::Schema;
+
+const PAGE_ROWS_MAX: u64 = 1024;
+/// A page ends early at these sizes, which leave room for its last row within the limits of a write.
+const PAGE_EDITS_MAX: usize = 4096;
+const PAGE_BYTES_MAX: usize = limits::REQUEST_BYTES_MAX / 2;
+
+/// A page that is ready to commit.
+struct Planned {
+    batch: WriteBatch,
+    next: Position,
+    rewritten: u64,
+}
+
+/// The results of the application's function for the rows of a page.
+#[derive(Default)]
+struct Changes {
+    rows: Vec<(Bytes, Bytes)>,
+    edits: Vec<Edit>,
+    /// The first row for which the page had no room.
+    left_from: Option<Bytes>,
+}
+
+fn unsuitable(why: &str) -> Error {
+    Error::new(ErrorKind::Conflict, why)
+}
+
+impl Upgrade<'_> {
+    /// Continues from a position among the rows, until the last row is done.
+    pub(super) async fn pipeline(&mut self, mut position: Position) -> Result<(), Error> {
+        let table = self.table;
+        let record = table.client.get(table.schema_key.clone()).await?.ok_or_else(|| unsuitable("the record is gone"))?;
+        let admitted = table.admit_record(&record, self.version)?;
+        if admitted.is_changed || admitted.schema.contended.is_some() || !self.has_begun(&admitted.schema) {
+            return Err(unsuitable("the record has changed"));
+        }
+
+        let mut planned = self.plan(&admitted.schema, &position).await?;
+        while let Some(Planned { batch, next, rewritten }) = planned {
+            let batch = batch
+                .if_version(record.key.clone(), record.version)
+                .if_value(self.position_key.clone(), position.encode())
+                .put(self.position_key.clone(), next.encode());
+            let (committed, following) = join(table.client.write(batch), self.plan(&admitted.schema, &next)).await;
+            committed?;
+
+            self.note_progress(next.clone(), rewritten);
+            position = next;
+            planned = following?;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` after the last row.
+    async fn plan(&self, schema: &Schema, position: &Position) -> Result<Option<Planned>, Error> {
+        if !self.is_amid_rows(position) {
+            return Ok(None);
+        }
+
+        let start = position.next.clone();
+        let page = self.page(start.clone(), self.table.rows.range().1, PAGE_ROWS_MAX).await?;
+        let Changes { rows, edits, left_from } = self.change_rows(page.rows, &position.changed_until)?;
+        let end = left_from.unwrap_or(page.next);
+
+        let expiring = self.table.client.lifetimes(start.clone(), end.clone(), page.version);
+        let (expiring, mut batch) = try_join(expiring, self.entries(schema, edits)).await?;
+
+        // A put that keeps a TTL makes every replica read the row.
+        let expiry = if expiring.is_empty() { Expiry::Never } else { Expiry::Unchanged };
+        let rewritten = rows.len() as u64;
+        for (key, value) in rows {
+            batch = expiry.put(batch, key, value);
+        }
+
+        let batch = batch.if_unchanged(start, end.clone(), page.version);
+        Ok(Some(Planned { batch, next: self.after_rows(position, end), rewritten }))
+    }
+
+    fn change_rows(&self, rows: Vec<Row>, changed_until: &Bytes) -> Result<Changes, Error> {
+        let mut changes = Changes::default();
+        let mut bytes = 0;
+        for row in rows {
+            if changes.edits.len() >= PAGE_EDITS_MAX || bytes >= PAGE_BYTES_MAX {
+                changes.left_from = Some(row.key);
+                break;
+            }
+
+            let (value, edits) = self.change_row(&row, changed_until)?;
+            // A unique entry appears in a condition and in an operation.
+            bytes += edits.iter().map(|edit| 2 * edit.entry_key.len() + row.key.len()).sum::<usize>();
+            changes.edits.extend(edits);
+            if value != row.value {
+                bytes += row.key.len() + value.len();
+                changes.rows.push((row.key, value));
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Returns the changes of the index entries. An entry that points to its row stays as long as that row is unchanged, so it
+    /// needs no condition.
+    async fn entries(&self, schema: &Schema, edits: Vec<Edit>) -> Result<WriteBatch, Error> {
+        let table = self.table;
+        let mut batch = WriteBatch::new();
+        let mut added = Vec::new();
+        let mut unknown = VecDeque::new();
+        for edit in edits {
+            match edit.action {
+                Action::Add => added.push(edit),
+                Action::Remove if !edit.index.is_unique => batch = batch.delete(edit.entry_key),
+                Action::Remove | Action::Keep => unknown.push_back((edit.entry_key.clone(), edit)),
+            }
+        }
+
+        let mut entries = Fetcher::new(unknown);
+        while let Some((edit, entry)) = entries.next(&mut Source::Latest(&table.client)).await? {
+            match (edit.action, table.is_own(&edit, entry.as_ref())) {
+                (Action::Remove, true) => batch = batch.delete(edit.entry_key),
+                (Action::Keep, false) => {
+                    self.note_missing(schema, &edit);
+                    added.push(edit);
+                }
+                _ => {}
+            }
+        }
+
+        // Conditions see only the state before the write, so they would miss a duplicate within the page.
+        let mut claimed = BTreeSet::new();
+        for edit in added {
+            if edit.index.is_unique && !claimed.insert(edit.entry_key.clone()) {
+                return Err(unsuitable("two rows have the same unique value"));
+            }
+            batch = table.add_if_free(batch, edit);
+        }
+        Ok(batch)
+    }
+}

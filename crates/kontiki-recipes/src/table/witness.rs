@@ -1,0 +1,209 @@
+//! Keeps the writes of a busy table out of the partition of its schema record.
+//!
+//! A *witness* is an old row in the partition of the written row. A write that is conditional on the version of a witness needs
+//! no condition on the record:
+//!
+//! ```text
+//!   writer    lists the witness ──> reads the record ──> writes, if the witness is unchanged ...
+//!   upgrade   changes the record ──> rewrites every listed witness ──> reads the first row
+//! ```
+//!
+//! **Invariant:** a witness stays listed for as long as its row has the listed version. A writer has therefore either read the
+//! record of an upgrade, or its witness changes before that upgrade reads any row. Deleting the table changes all witnesses too.
+//! No clock is part of this argument. Leases expire only so that writers also notice the other changes of the record.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kontiki_client::{Client, Key, ScanOptions, WriteBatch};
+use kontiki_types::{Error, ErrorKind, KeyRange, Level, PartitionId, Row, Version, key};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// A handle gets or renews its lease in a partition when it has begun this many writes there within `PERIOD`.
+const BUSY_WRITES: u32 = 8;
+const PERIOD: Duration = Duration::from_millis(400);
+/// For how long a witness stands for the record. It outlasts two periods, so that a busy handle renews it in time.
+const LEASE: Duration = Duration::from_secs(1);
+/// The oldest of this many rows becomes the witness, because it is the least likely to change.
+const CANDIDATES: u64 = 16;
+/// The key of a witness is part of another key, and of every write.
+const KEY_BYTES_MAX: usize = 2048;
+
+#[derive(Clone)]
+pub(super) struct Witness {
+    pub(super) key: Bytes,
+    pub(super) version: Version,
+}
+
+struct Lease {
+    witness: Witness,
+    /// The version of the record that was read after the witness was listed.
+    record: Version,
+    until: Instant,
+}
+
+#[derive(Default)]
+struct Partition {
+    lease: Option<Lease>,
+    writes: u32,
+    period_end: Option<Instant>,
+}
+
+impl Partition {
+    /// Counts a write, and returns whether the lease is to be renewed.
+    fn count_write(&mut self, now: Instant) -> bool {
+        if self.period_end.is_none_or(|end| end <= now) {
+            self.period_end = Some(now + PERIOD);
+            self.writes = 0;
+        }
+        self.writes += 1;
+        self.writes == BUSY_WRITES
+    }
+}
+
+/// The witnesses of one handle.
+pub(super) struct Witnesses {
+    client: Client,
+    rows: Key,
+    schema_key: Bytes,
+    /// The prefix of the keys that list the witnesses of all handles.
+    list: Key,
+    partitions: Mutex<BTreeMap<PartitionId, Partition>>,
+}
+
+impl Witnesses {
+    pub(super) fn new(client: &Client, rows: Key, schema_key: Bytes, list: Key) -> Arc<Self> {
+        Arc::new(Self { client: client.clone(), rows, schema_key, list, partitions: Mutex::default() })
+    }
+
+    /// Returns the witness that stands for a version of the record in a write of this row, if there is one. It never waits.
+    pub(super) fn find(self: &Arc<Self>, row_key: &Bytes, record: Version) -> Option<Witness> {
+        let map = self.client.map();
+        let home = map.lookup(&self.internal(row_key))?;
+        if map.level < Level::WITNESSES || home.range.contains(&self.internal(&self.schema_key)) {
+            return None;
+        }
+
+        let now = Instant::now();
+        let mut partitions = self.partitions.lock();
+        let partition = partitions.entry(home.id).or_default();
+        let is_due = partition.count_write(now);
+
+        // This write is about to change its own witness.
+        partition.lease.take_if(|lease| lease.witness.key == row_key);
+        let known = partition.lease.as_ref().map(|lease| lease.witness.clone());
+        let is_valid = partition.lease.as_ref().is_some_and(|lease| lease.record == record && now < lease.until);
+        drop(partitions);
+
+        if is_due {
+            tokio::spawn(Arc::clone(self).renew(home.id, home.range.clone(), known.clone()));
+        }
+        known.filter(|_| is_valid)
+    }
+
+    /// Gives up a witness whose row has changed.
+    pub(super) fn forget(&self, witness: &Witness) {
+        for partition in self.partitions.lock().values_mut() {
+            partition.lease.take_if(|lease| lease.witness.key == witness.key && lease.witness.version == witness.version);
+        }
+    }
+
+    /// Ends the leases of all handles. An upgrade calls this after it has changed the record.
+    pub(super) async fn revoke(&self) -> Result<(), Error> {
+        for witness in self.listed().await? {
+            if let Some(row) = self.unchanged(&witness).await? {
+                let rewrite = WriteBatch::new().if_version(row.key.clone(), row.version).put_keeping_ttl(row.key, row.value);
+                match self.client.write(rewrite).await {
+                    Err(error) if error.kind() != ErrorKind::ConditionFailed => return Err(error),
+                    _ => {}
+                }
+            }
+            self.client.delete(self.listed_at(&witness)).await?;
+        }
+        Ok(())
+    }
+
+    async fn renew(self: Arc<Self>, id: PartitionId, range: KeyRange, known: Option<Witness>) {
+        // Without a lease, writes are conditional on the record, and report the errors that concern them.
+        let lease = self.lease(&range, known).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, partition = %id, "a table has no witness");
+            None
+        });
+
+        let map = self.client.map();
+        let mut partitions = self.partitions.lock();
+        partitions.entry(id).or_default().lease = lease;
+        partitions.retain(|id, _| map.partitions.iter().any(|partition| partition.id == *id));
+    }
+
+    async fn lease(&self, range: &KeyRange, known: Option<Witness>) -> Result<Option<Lease>, Error> {
+        let mut witness = known.filter(|witness| range.contains(&self.internal(&witness.key)));
+        if witness.is_none() {
+            witness = self.choose(range).await?;
+        }
+        let Some(witness) = witness else { return Ok(None) };
+
+        let until = Instant::now() + LEASE;
+        let rows = self.client.get_many([self.listed_at(&witness), self.schema_key.clone()]).await?;
+        let [Some(_), Some(record)] = &rows[..] else { return Ok(None) };
+        Ok(Some(Lease { witness, record: record.version, until }))
+    }
+
+    /// Returns a listed witness in a partition's range. It lists a new one if necessary, and removes those that have changed.
+    async fn choose(&self, range: &KeyRange) -> Result<Option<Witness>, Error> {
+        let mut chosen = None;
+        let mut changes = WriteBatch::new();
+        for witness in self.listed().await? {
+            if !range.contains(&self.internal(&witness.key)) {
+                continue;
+            }
+            match self.unchanged(&witness).await? {
+                Some(_) => chosen = Some(witness),
+                None => changes = changes.delete(self.listed_at(&witness)),
+            }
+        }
+
+        if chosen.is_none() {
+            chosen = self.oldest_row(range).await?;
+            if let Some(witness) = &chosen {
+                changes = changes.put(self.listed_at(witness), "");
+            }
+        }
+        if !changes.is_empty() {
+            self.client.write(changes).await?;
+        }
+        Ok(chosen)
+    }
+
+    async fn oldest_row(&self, range: &KeyRange) -> Result<Option<Witness>, Error> {
+        let (start, end) = self.rows.range();
+        let range = range.intersect(&KeyRange::new(self.internal(&start), self.internal(&end)));
+        let [start, end] = [range.start, range.end].map(|bound| bound.slice(key::NAMESPACE_PREFIX_BYTES..));
+
+        let rows = self.client.scan(ScanOptions::range(start, end).keys_only().limit(CANDIDATES)).fetch().await?;
+        let oldest = rows.into_iter().filter(|row| row.key.len() <= KEY_BYTES_MAX).min_by_key(|row| row.version);
+        Ok(oldest.map(|row| Witness { key: row.key, version: row.version }))
+    }
+
+    async fn listed(&self) -> Result<Vec<Witness>, Error> {
+        let entries = self.client.scan(ScanOptions::under(&self.list).keys_only()).fetch().await?;
+        let decoded = entries.iter().filter_map(|entry| self.list.decode_suffix::<(u64, Bytes)>(&entry.key).ok());
+        let row_key = |pointer: Bytes| Bytes::from([self.rows.as_ref(), &pointer[..]].concat());
+        Ok(decoded.map(|(version, pointer)| Witness { key: row_key(pointer), version: Version(version) }).collect())
+    }
+
+    fn listed_at(&self, witness: &Witness) -> Bytes {
+        self.list.with((witness.version.0, witness.key.slice(self.rows.as_ref().len()..))).into()
+    }
+
+    async fn unchanged(&self, witness: &Witness) -> Result<Option<Row>, Error> {
+        Ok(self.client.get(witness.key.clone()).await?.filter(|row| row.version == witness.version))
+    }
+
+    fn internal(&self, user_key: &[u8]) -> Bytes {
+        key::internal(self.client.namespace_id(), user_key)
+    }
+}
