@@ -37,6 +37,7 @@
 //! | restore as a new cluster | `Restore::into_directory`, with the default feature `rocksdb` |
 //! | restore a point in time | [`Restore::at`] |
 //! | restore one namespace into a running cluster | [`Restore::into_namespace`] |
+//! | restore one table or prefix into a running cluster | [`Restore::into_prefix`] |
 //!
 //! Everything except restoring into a directory needs only a `Client`, which may be embedded or remote. All futures are `Send`.
 //! They need a tokio runtime, because files are read and written on its blocking pool. Errors have the client's error type, and
@@ -47,7 +48,7 @@
 //!
 //! ```text
 //!   schedule    elects a node, which backs up and prunes at intervals
-//!   restore     selects a backup; restores it into a directory or a namespace
+//!   restore     selects a backup; restores it into a directory, a namespace or a prefix
 //!   rebuild     builds a data directory from rows
 //!   load        writes rows into namespaces
 //!   backup      reads the cluster, and writes the parts and the manifest
@@ -87,6 +88,7 @@ pub use restore::Restore;
 #[cfg(feature = "rocksdb")]
 pub use restore::directory::{DirectoryRestore, RestoredDirectory};
 pub use restore::namespace::{NamespaceRestore, RestoredNamespace};
+pub use restore::prefix::{PrefixRestore, RestoredPrefix};
 pub use schedule::{Schedule, Scheduler};
 pub use store::Location;
 #[cfg(feature = "s3")]

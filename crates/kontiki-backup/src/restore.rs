@@ -3,6 +3,7 @@
 #[cfg(feature = "rocksdb")]
 pub(crate) mod directory;
 pub(crate) mod namespace;
+pub(crate) mod prefix;
 mod replaced;
 
 use std::collections::BTreeSet;
@@ -29,7 +30,8 @@ use crate::report::{Copied, Reporter, millis};
 use crate::store::{Location, is_refusal};
 use crate::summary::Summary;
 
-/// Selects the backup to restore. Continue with `into_directory`, [`Restore::into_namespace`] or [`Restore::verify`].
+/// Selects the backup to restore. Continue with `into_directory`, [`Restore::into_namespace`], [`Restore::into_prefix`] or
+/// [`Restore::verify`].
 #[derive(Clone, Debug)]
 #[must_use = "a restore does nothing until it is run"]
 pub struct Restore {
@@ -130,7 +132,7 @@ impl Restore {
             return Err(bad_file(format!(
                 "{dir} differs from the cluster at its version ({tally}), first at the key \"{}\" of the namespace {}; make a full \
                  backup",
-                first[key::NAMESPACE_PREFIX_BYTES..].escape_ascii(),
+                key::escape(&first[key::NAMESPACE_PREFIX_BYTES..]),
                 namespace.map(|namespace| namespace.name).unwrap_or_default()
             )));
         }

@@ -12,7 +12,7 @@ mod search;
 mod tuples;
 
 pub use self::locks::{LockEntry, LockPage, LockSummary, lock_entries, locks};
-pub use self::search::{Found, Kind, Search, readable_prefixes};
+pub use self::search::{Found, Kind, QUEUE_MARKER, Search, queue_exists, readable_prefixes};
 pub use self::tuples::{format_tuple, parse_tuple};
 pub use crate::table::stored_key::{TableKey, TablePart};
 pub use crate::table::view::{IndexInfo, RowSelection, TableRow, TableSchema, TableView};

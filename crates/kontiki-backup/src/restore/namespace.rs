@@ -240,7 +240,7 @@ fn outcome(draft: &str, not_removed: Option<ErrorKind>, may_be_done: bool) -> St
 }
 
 /// Selects the named namespace of a backup, or the only one if no name is given.
-fn choose(mut held: Vec<Namespace>, named: Option<&str>) -> Result<Namespace, Error> {
+pub(super) fn choose(mut held: Vec<Namespace>, named: Option<&str>) -> Result<Namespace, Error> {
     let names: Vec<_> = held.iter().take(NAMES_SHOWN_MAX).map(|namespace| namespace.name.as_str()).collect();
     let names = names.join(", ") + if held.len() > NAMES_SHOWN_MAX { ", ..." } else { "" };
     held.retain(|namespace| named.is_none_or(|name| namespace.is_called(name)));

@@ -28,7 +28,8 @@ use tokio::time::Instant;
 use crate::calls::home;
 use crate::table::stored_key::{TableKey, TablePart};
 
-const QUEUE_MARKER: &str = "/.queue/";
+/// What follows the name of a queue in its keys.
+pub const QUEUE_MARKER: &str = "/.queue/";
 const RANGES_AT_ONCE: usize = 8;
 /// The number of keys that are read at each end of a range that will be cut.
 const PROBE_KEYS: u64 = 32;
@@ -128,6 +129,12 @@ impl Search {
         self.is_narrowed = true;
         Ok(())
     }
+}
+
+/// Returns whether a queue has any key. One that has had a worker always has.
+pub async fn queue_exists(client: &Client, name: &[u8]) -> Result<bool, Error> {
+    let keys = ScanOptions::prefix(home(name, QUEUE_MARKER)?).keys_only().limit(1).not_resumable();
+    Ok(client.scan(keys).try_next().await?.is_some())
 }
 
 /// Returns the prefixes that the grants of a caller who is no administrator let it read in the client's namespace, sorted. None lies

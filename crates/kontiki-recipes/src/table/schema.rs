@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::layout::{RawIndex, RawTable, Span};
 use crate::schema_error::SchemaError;
 
+/// Takes the place of the record while a table is restored. Kontiki 0.1.12 rejects it too, and quotes the field in its error.
+pub(super) const RESTORING: &str = r#"{"a restore of this table has not finished":true}"#;
+
 /// The content of `NAME/.schema`. A field that a later release adds may restrict writers, so it must not be ignored.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -54,6 +57,14 @@ pub(super) struct Admitted {
 
 impl RawTable {
     pub(super) fn parse_schema(&self, row: &Row) -> Result<Schema, Error> {
+        if row.value == RESTORING {
+            let why = format!(
+                "the table `{}` is being restored from a backup; wait, or run `kontiki restore` again if it was interrupted",
+                self.name
+            );
+            return Err(Error::new(ErrorKind::Unavailable, why));
+        }
+
         serde_json::from_slice(&row.value).map_err(|why| {
             let why = format!(
                 "the key `{}/.schema` is not a schema record that this release can read: {why}; use a newer release of Kontiki, \

@@ -1,6 +1,6 @@
 //! Tells from a stored key alone which table it belongs to. It is the inverse of `layout`.
 
-use kontiki_types::key;
+use crate::calls::NAME_BYTES_MAX;
 
 /// A stored key that has the form of a table's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +22,8 @@ pub enum TablePart<'a> {
     Entry(&'a str),
     /// The schema record, or the state of a rollout or an upgrade.
     Record,
+    /// A note that a row's version stands in for that of the schema record. It is true only in its own store, so no copy has it.
+    Witness,
 }
 
 impl<'a> TableKey<'a> {
@@ -37,6 +39,9 @@ impl<'a> TableKey<'a> {
             let index = str::from_utf8(&rest[..length]).ok()?;
             return Some(Self { table, part: TablePart::Entry(index), tuple: &rest[length + 1..] });
         }
+        if let Some(tuple) = rest.strip_prefix(b"schema-witness/") {
+            return Some(Self { table, part: TablePart::Witness, tuple });
+        }
         matches!(rest, b"schema" | b"schema-mixed" | b"upgrade").then_some(Self { table, part: TablePart::Record, tuple: &[] })
     }
 
@@ -44,16 +49,7 @@ impl<'a> TableKey<'a> {
     pub fn table_of(key: &[u8]) -> Option<&str> {
         // A table's name has no `/.`, but an indexed string may.
         let length = key.windows(2).position(|pair| pair == b"/.")?;
-        str::from_utf8(&key[..length]).ok().filter(|name| (1..=crate::calls::NAME_BYTES_MAX).contains(&name.len()))
-    }
-
-    /// Returns the name of a table of which `[start, end)` may hold only a part. An empty `end` is no bound.
-    pub fn cut_by<'k>(start: &'k [u8], end: &'k [u8]) -> Option<&'k str> {
-        let is_cut = |table: &&str| {
-            let whole = format!("{table}/.");
-            start > whole.as_bytes() || (!end.is_empty() && end < &key::prefix_end(whole.as_bytes())[..])
-        };
-        [start, end].into_iter().filter_map(Self::table_of).find(is_cut)
+        str::from_utf8(&key[..length]).ok().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()))
     }
 }
 

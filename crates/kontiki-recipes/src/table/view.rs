@@ -9,7 +9,7 @@ use kontiki_client::{Client, Key, ScanOptions, WriteBatch};
 use kontiki_types::{Error, ReadLevel, Reject, Row, Version, key, limits};
 
 use super::layout::RawTable;
-use super::schema::Schema;
+use super::schema::{RESTORING, Schema};
 
 /// The number of rows that are read at once for the entries of an index. Each may have the largest size of a value.
 const READS_AT_ONCE: usize = 32;
@@ -112,6 +112,16 @@ impl TableView {
     /// Returns the prefix of all keys of the table. A queue or a lock of the same name shares it.
     pub fn prefix(&self) -> Bytes {
         format!("{}/.", self.0.name).into()
+    }
+
+    /// Returns the key of the schema record.
+    pub fn schema_key(&self) -> Bytes {
+        self.0.schema_key.clone()
+    }
+
+    /// Replaces the schema record by a marker, so that versioned writes and index lookups fail until a record is put back.
+    pub async fn close_for_restore(&self) -> Result<(), Error> {
+        self.0.client.put(self.schema_key(), RESTORING).await.map(drop)
     }
 
     /// Reads the schema record. A plain table has none, nor has a table that was never written.

@@ -1,0 +1,324 @@
+//! Makes the keys under a prefix of a running cluster equal to those of a backup, for example to bring one table back.
+//!
+//! ```text
+//!   read the whole backup --> close its tables --> walk both in key order: put and delete --> put back the schema records
+//! ```
+//!
+//! **Invariant:** nothing is changed before every byte of the backup has been checked, and no index can be read, nor its table
+//! written, while rows and entries may differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use futures::future::BoxFuture;
+use kontiki_client::{Client, Page, ScanOptions, WriteBatch};
+use kontiki_recipes::inspect::{QUEUE_MARKER, TableKey, TablePart, TableView};
+use kontiki_types::lease::Lifetime;
+use kontiki_types::{Error, NamespaceId, key};
+
+use super::Restore;
+use super::namespace::choose;
+use crate::error::{ErrorExt as _, cancelled, usage};
+use crate::format::chain::Chain;
+use crate::format::feed::Rows;
+use crate::format::merge;
+use crate::format::row::{SavedRow, lifetimes};
+use crate::load::versions::raise_clocks;
+use crate::report::{Copied, Reporter};
+use crate::summary::Summary;
+
+/// The maximum number of keys in one page of the cluster's keys, and in one write.
+const BATCH_ROWS: usize = 1024;
+/// The size at which a write is sent.
+const BATCH_BYTES: usize = 512 * 1024;
+
+/// A restore of the keys under one prefix into a running cluster. The client needs to read and write only that prefix.
+///
+/// Keys that the backup lacks are deleted, except those attached to a lease. Keys that already have their value are not written.
+///
+/// The restore is not atomic, and readers by key see it proceed. Until it is complete, versioned tables answer writes and index
+/// lookups with `ErrorKind::Unavailable`. After a failure they stay so, until a restore with [`replace`](Self::replace) succeeds.
+/// Other writers are not held back.
+#[must_use = "a restore does nothing until it is run"]
+pub struct PrefixRestore {
+    restore: Restore,
+    client: Client,
+    namespace: String,
+    prefix: Bytes,
+    replace: bool,
+    cancel: BoxFuture<'static, ()>,
+}
+
+impl fmt::Debug for PrefixRestore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PrefixRestore").field("restore", &self.restore).field("prefix", &self.prefix).finish_non_exhaustive()
+    }
+}
+
+/// The result of a [`PrefixRestore`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoredPrefix {
+    /// The backup that was restored.
+    pub backup: Summary,
+    /// The number of keys that the backup has under the prefix.
+    pub rows: u64,
+    /// The number of keys that were deleted, because the backup lacks them.
+    pub deleted: u64,
+}
+
+impl Restore {
+    /// Restores the keys that start with `prefix` in the backup's namespace of this name, into the cluster's namespace of the same
+    /// name. The prefix `users/.` selects the table `users` with its indexes.
+    pub fn into_prefix(self, client: &Client, namespace: impl Into<String>, prefix: impl Into<Bytes>) -> PrefixRestore {
+        let cancel = Box::pin(std::future::pending());
+        PrefixRestore {
+            restore: self,
+            client: client.clone(),
+            namespace: namespace.into(),
+            prefix: prefix.into(),
+            replace: false,
+            cancel,
+        }
+    }
+}
+
+impl PrefixRestore {
+    /// Allows the restore although the cluster has keys under the prefix.
+    pub fn replace(self) -> Self {
+        Self { replace: true, ..self }
+    }
+
+    /// Stops the restore if `cancel` completes.
+    pub fn cancel_on(self, cancel: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { cancel: Box::pin(cancel), ..self }
+    }
+
+    /// Restores the keys.
+    pub async fn run(self) -> Result<RestoredPrefix, Error> {
+        let Self { restore, client, namespace, prefix, replace, mut cancel } = self;
+        let plan = tokio::select! {
+            biased;
+            () = &mut cancel => Err(cancelled().with_advice("nothing was changed")),
+            plan = Plan::new(&restore, &client, &namespace, prefix, replace) => plan,
+        }?;
+
+        let deleted = tokio::select! {
+            biased;
+            () = cancel => Err(cancelled()),
+            deleted = plan.carry_out(&restore.reporter) => deleted,
+        };
+        let deleted = deleted.map_err(|error| {
+            error.with_advice("the keys may be restored in part, and their tables closed: run the command again with --replace")
+        })?;
+
+        let newest = plan.chain.newest();
+        Ok(RestoredPrefix { backup: Summary::of(&newest.dir, &newest.manifest), rows: plan.rows, deleted })
+    }
+}
+
+/// A restore that has passed all checks.
+struct Plan {
+    client: Client,
+    chain: Arc<Chain>,
+    source: NamespaceId,
+    prefix: Bytes,
+    rows: u64,
+    /// Each table of the backup by the key of its schema record, with that record unless the table is plain.
+    tables: BTreeMap<Bytes, (TableView, Option<Bytes>)>,
+}
+
+impl Plan {
+    async fn new(restore: &Restore, client: &Client, namespace: &str, prefix: Bytes, replace: bool) -> Result<Self, Error> {
+        let shown = key::escape(&prefix);
+        if prefix.is_empty() {
+            return Err(usage("the prefix is empty; give one, or restore a whole namespace with --into"));
+        }
+        if prefix[..prefix.len() - 1].windows(QUEUE_MARKER.len()).any(|part| part == QUEUE_MARKER.as_bytes()) {
+            return Err(usage(format!("`{shown}` is only a part of a queue; end the prefix with `{QUEUE_MARKER}`")));
+        }
+
+        let chain = Arc::new(restore.open().await?);
+        let manifest = &chain.newest().manifest;
+        let source = choose(manifest.namespaces(), Some(namespace))?.id;
+        if manifest.pinned().contains_key(&source) {
+            return Err(usage(format!("the namespace {namespace} is pinned, so it can only be restored whole, with --into")));
+        }
+
+        let client = client.namespace(namespace).await?;
+        if !replace && let Some(row) = client.scan(ScanOptions::prefix(prefix.clone()).keys_only().limit(1)).try_next().await? {
+            return Err(usage(format!(
+                "the cluster has keys under `{shown}`, such as `{}`, and a restore overwrites nothing by default; add --replace, \
+                 which also deletes those that the backup lacks",
+                key::escape(&row.key)
+            )));
+        }
+
+        let mut plan = Self { client, chain, source, prefix, rows: 0, tables: BTreeMap::new() };
+        plan.survey().await?;
+        if plan.rows == 0 {
+            return Err(usage(format!(
+                "the backup has no key under `{shown}` in the namespace {namespace}; nothing was changed"
+            )));
+        }
+        Ok(plan)
+    }
+
+    /// Streams the backup's rows under the prefix. The other rows are read and checked too.
+    fn saved_rows(&self) -> Rows {
+        let (chain, source, prefix) = (Arc::clone(&self.chain), self.source, self.prefix.clone());
+        Rows::read(move |feed| {
+            let is_wanted = || feed.is_open();
+            let rows = merge::rows(&chain, BTreeSet::from([source]), None, &is_wanted)?;
+            let is_witness = |key: &[u8]| TableKey::parse(key).is_some_and(|key| key.part == TablePart::Witness);
+            let is_restored = |row: &SavedRow| row.key.starts_with(&prefix) && !is_witness(&row.key);
+            feed.send(rows.filter(|found| found.as_ref().map_or(true, |(_, row)| is_restored(row))))
+        })
+    }
+
+    /// Counts the rows, and finds the tables.
+    async fn survey(&mut self) -> Result<(), Error> {
+        let mut saved = self.saved_rows();
+        let mut current = None::<TableView>;
+        while let Some((_, row)) = saved.next().await? {
+            self.rows += 1;
+            let Some(TableKey { table: name, .. }) = TableKey::parse(&row.key) else { continue };
+            let table = match current.take() {
+                Some(table) if table.name() == name => table,
+                _ => self.add_table(name)?,
+            };
+            if row.key == table.schema_key() {
+                self.tables.insert(table.schema_key(), (table.clone(), Some(Bytes::copy_from_slice(&row.value))));
+            }
+            current = Some(table);
+        }
+        Ok(())
+    }
+
+    fn add_table(&mut self, name: &str) -> Result<TableView, Error> {
+        let table = TableView::new(&self.client, name)?;
+        if !table.prefix().starts_with(&self.prefix) {
+            return Err(usage(format!(
+                "`{}` is only a part of a table, whose rows and indexes belong together; give the prefix `{}`",
+                key::escape(&self.prefix),
+                key::escape(&table.prefix())
+            )));
+        }
+        self.tables.entry(table.schema_key()).or_insert_with(|| (table.clone(), None));
+        Ok(table)
+    }
+
+    /// Returns the number of deleted keys.
+    async fn carry_out(&self, reporter: &Reporter) -> Result<u64, Error> {
+        let manifest = &self.chain.newest().manifest;
+        if self.client.cluster() != Some(manifest.cluster) {
+            // The keys of jobs contain versions, and the clocks of the backup's cluster may have been ahead.
+            raise_clocks(&self.client, manifest.version).await?;
+        }
+
+        let mut versions = Vec::new();
+        for (table, _) in self.tables.values() {
+            versions.push(table.schema().await.ok().flatten().map(|schema| schema.version));
+            table.close_for_restore().await?;
+        }
+
+        let deleted = self.write_differences(reporter).await?;
+
+        for ((key, (table, record)), before) in self.tables.iter().zip(versions) {
+            let batch = WriteBatch::new();
+            let batch = match record {
+                Some(record) => batch.put(key.clone(), record.clone()),
+                None => batch.delete(key.clone()),
+            };
+            self.client.write(batch).await?;
+
+            if before > table.schema().await.ok().flatten().map(|schema| schema.version) {
+                let name = table.name();
+                reporter.note(format!("the backup is older than an upgrade of the table `{name}`; call `Table::upgrade` again"));
+            }
+        }
+        Ok(deleted)
+    }
+
+    /// Reads each page of the cluster's keys at a version of its own, so that a long restore outlasts the retention.
+    async fn write_differences(&self, reporter: &Reporter) -> Result<u64, Error> {
+        let mut saved = self.saved_rows();
+        let mut next = saved.next().await?;
+        let mut writes = Writes { client: &self.client, batch: WriteBatch::new(), bytes: 0 };
+        let mut copied = Copied::default();
+        let mut deleted = 0;
+
+        let mut start = Some(self.prefix.clone());
+        while let Some(from) = start {
+            let options = ScanOptions::range(from, key::prefix_end(&self.prefix)).limit(BATCH_ROWS as u64).not_resumable();
+            let page = self.client.scan_pages(options).try_next().await?;
+            start = page.as_ref().and_then(|page| page.resume.clone());
+            let mut live = self.live_keys(page).await?;
+
+            while let Some((_, row)) = next.take_if(|(_, row)| start.as_ref().is_none_or(|page_end| row.key < page_end)) {
+                copied += Copied { rows: 1, bytes: (row.key.len() + row.value.len()) as u64 };
+                let is_equal = row.ttl_ms.is_none() && live.get(&row.key).is_some_and(|value| value.as_ref() == Some(&row.value));
+                live.remove(&row.key);
+                if !is_equal && !self.tables.contains_key(&row.key) {
+                    writes.put(row).await?;
+                }
+                next = saved.next().await?;
+            }
+
+            for key in live.into_keys().filter(|key| !self.tables.contains_key(key)) {
+                writes.delete(key).await?;
+                deleted += 1;
+            }
+            writes.send().await?;
+            reporter.progress(copied);
+        }
+        Ok(deleted)
+    }
+
+    /// Returns the keys of a page that have no lease, each with its value unless it expires.
+    async fn live_keys(&self, page: Option<Page>) -> Result<BTreeMap<Bytes, Option<Bytes>>, Error> {
+        let Some(page) = page else { return Ok(BTreeMap::new()) };
+        let lifetimes = lifetimes(&self.client, page.rows.iter().map(|row| row.key.clone()).collect(), page.version).await?;
+        let live = page.rows.into_iter().filter_map(|row| match lifetimes.get(&row.key).map(|expiring| expiring.remaining(0)) {
+            None => Some((row.key, Some(row.value))),
+            Some(Lifetime::Timed { .. }) => Some((row.key, None)),
+            Some(Lifetime::Leased(_)) => None,
+        });
+        Ok(live.collect())
+    }
+}
+
+/// Collects changes into writes of a bounded size.
+struct Writes<'c> {
+    client: &'c Client,
+    batch: WriteBatch,
+    bytes: usize,
+}
+
+impl Writes<'_> {
+    async fn put(&mut self, row: SavedRow) -> Result<(), Error> {
+        self.bytes += row.key.len() + row.value.len();
+        self.batch = row.put(std::mem::take(&mut self.batch));
+        self.send_if_full().await
+    }
+
+    async fn delete(&mut self, key: Bytes) -> Result<(), Error> {
+        self.bytes += key.len();
+        self.batch = std::mem::take(&mut self.batch).delete(key);
+        self.send_if_full().await
+    }
+
+    async fn send_if_full(&mut self) -> Result<(), Error> {
+        if self.batch.len() >= BATCH_ROWS || self.bytes >= BATCH_BYTES { self.send().await } else { Ok(()) }
+    }
+
+    async fn send(&mut self) -> Result<(), Error> {
+        if std::mem::take(&mut self.bytes) > 0 {
+            self.client.write(std::mem::take(&mut self.batch)).await?;
+        }
+        Ok(())
+    }
+}
