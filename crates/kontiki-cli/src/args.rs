@@ -16,13 +16,14 @@ pub mod low;
 pub mod namespace;
 mod node;
 pub mod partition;
+pub mod recipes;
 #[cfg(test)]
 mod reference;
 pub mod replicas;
 mod shared;
 pub mod typed;
 
-pub use copies::{BackupTo, Recover, Restore, RestoreInto};
+pub use copies::{BackupTo, Recover, Restore, RestoreInto, RestorePrefix};
 pub use effect::warnings;
 pub use high::{Condition, Expiry, Export, HighArgs, Import, KeySpan, Scan, Source, Target, Task};
 pub use low::{LowArgs, OutputFormat};

@@ -19,7 +19,7 @@ pub struct Checkpoint {
     format: u32,
     /// The number of input bytes consumed.
     pub offset_bytes: u64,
-    /// The number of input lines consumed.
+    /// The line on which the last row began.
     pub lines: u64,
     /// The number of rows written, which excludes blank lines.
     pub rows: u64,
@@ -56,7 +56,7 @@ impl Checkpoint {
 
     /// Reads a checkpoint; `None` if there is none.
     pub fn load(path: &Path) -> Result<Option<Self>, Failure> {
-        let text = match std::fs::read_to_string(path) {
+        let text = match crate::paths::read_small(path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => {
@@ -70,7 +70,7 @@ impl Checkpoint {
                 "the checkpoint {path} {why}; delete it to import from the start (puts that are repeated do no harm)"
             ))
         };
-        let checkpoint: Self = serde_json::from_str(&text).map_err(|error| broken(format!("does not parse ({error})")))?;
+        let checkpoint: Self = serde_json::from_slice(&text).map_err(|error| broken(format!("does not parse ({error})")))?;
         if !(1..=FORMAT).contains(&checkpoint.format) {
             return Err(broken(format!("has format {}, this program knows {FORMAT}", checkpoint.format)));
         }

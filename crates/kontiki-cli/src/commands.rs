@@ -6,7 +6,6 @@ mod cert;
 mod check;
 mod cluster;
 mod console;
-mod conversion;
 mod doctor;
 mod etcd;
 mod explain;
@@ -20,19 +19,25 @@ mod lines;
 mod local;
 mod local_status;
 pub mod lock;
+mod locks;
 mod machine;
 mod man_pages;
+mod names;
 mod namespace;
 mod node;
+mod objects;
 mod partition;
+mod queue;
 mod recover;
 mod replicas;
 mod reports;
 mod restore;
+mod row_formats;
 mod server;
 mod slow;
 mod systemd;
-mod tables;
+mod table;
+mod table_guard;
 mod txn;
 mod user;
 mod watch;
@@ -98,6 +103,9 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
             None => lock::relay::run().await,
             Some(relay) => lock::run(&with_keys().await?, output, name, asked, relay).await,
         },
+        Task::Locks(asked) => locks::run(&with_keys().await?, output, asked).await,
+        Task::Table(command) => table::run(&with_keys().await?, output, command).await,
+        Task::Queue(command) => queue::run(&with_keys().await?, output, command).await,
         Task::Lease(command) => lease::run(&with_keys().await?, output, command).await,
         Task::Import(import) => {
             // Open the file before connecting, so that a problem with it is reported at once, even if no node responds.
@@ -111,6 +119,7 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::ListBackups(location) => backup::list(output, location).await,
         Task::Restore(asked) => restore::run(output, asked, !credentials()?.is_empty()).await,
         Task::RestoreInto(asked) => restore::into(&connect().await?, namespace, output, asked).await,
+        Task::RestorePrefix(asked) => restore::prefix(&connect().await?, namespace.unwrap_or(DEFAULT_NAME), output, asked).await,
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
         Task::LocalStatus { has_endpoints } => {

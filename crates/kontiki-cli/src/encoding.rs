@@ -1,9 +1,10 @@
 //! Converts keys and values between bytes and text.
 //!
-//! - **Input:** `text` is taken exactly as typed, without escapes, so a JSON document or a Windows path arrives unchanged.
+//! - **Input:** a value in `text` is taken exactly as typed, so a JSON document arrives unchanged. A key has the escapes `\xNN` and
+//!   `\\`, so that it can be typed as it is printed.
 //! - **Output, JSON:** always lossless. The *name* of the field gives the encoding: `key` (text), `key_hex`, `key_base64`.
 //!   Bytes that are not UTF-8 are base64 even if text was requested. `import` reads all three.
-//! - **Output, tables:** for people. Control characters and bytes that are not UTF-8 are shown as `\xNN`.
+//! - **Output, tables:** for people. Control characters and bytes that are not UTF-8 are shown as `\xNN`. Keys are exact.
 //! - **Output, `get`:** a script may use the output as the value, so bytes that are not text are an error rather than being
 //!   approximated.
 
@@ -11,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use clap::ValueEnum;
+use kontiki::key;
 use serde_json::{Map, Value};
 
 use crate::failure::Failure;
@@ -28,7 +30,7 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// Decodes a command-line argument to bytes. `what` names the argument in an error, such as "key".
+    /// Decodes a command-line argument to bytes. `what` names the argument in an error, such as "value".
     pub fn decode(self, what: &str, typed: &str) -> Result<Bytes, Failure> {
         match self {
             Self::Text => Ok(Bytes::copy_from_slice(typed.as_bytes())),
@@ -43,7 +45,17 @@ impl Encoding {
         }
     }
 
-    /// Formats bytes for a table, on one line and without control characters. Hex and base64 are lossless. In text, bytes that
+    /// Like [`Encoding::decode`], but for a key, a prefix or a name. It is the inverse of [`Encoding::show_key`].
+    pub fn decode_key(self, what: &str, typed: &str) -> Result<Bytes, Failure> {
+        if self == Self::Text { Ok(key::unescape(typed.as_bytes()).into()) } else { self.decode(what, typed) }
+    }
+
+    /// Formats a whole key, so that it can be typed back.
+    pub fn show_key(self, key: &[u8]) -> String {
+        if self == Self::Text { key::escape(key) } else { self.show(key) }
+    }
+
+    /// Formats a value for a table, on one line and without control characters. Hex and base64 are lossless. In text, bytes that
     /// cannot be shown appear as `\xNN`.
     pub fn show(self, bytes: &[u8]) -> String {
         match self {
@@ -77,16 +89,6 @@ impl Encoding {
             (Self::Text | Self::Base64, _) => (format!("{name}_base64"), BASE64.encode(bytes)),
         };
         object.insert(name, Value::String(text));
-    }
-
-    /// Returns the `--encoding` and the argument with which a user can pass these bytes on a command line. `Text` falls back to
-    /// base64 if the bytes are not UTF-8 or contain control characters.
-    pub fn to_type(self, bytes: &[u8]) -> (Self, String) {
-        match (self, std::str::from_utf8(bytes)) {
-            (Self::Text, Ok(text)) if !text.chars().any(char::is_control) => (self, text.to_owned()),
-            (Self::Text, _) => (Self::Base64, BASE64.encode(bytes)),
-            _ => (self, self.show(bytes)),
-        }
     }
 
     /// Returns the encoding's name, as `--encoding` accepts it.
@@ -200,10 +202,9 @@ mod tests {
 
     #[test]
     fn what_is_to_be_typed_again_decodes_to_the_same() {
-        for bytes in [b"plain".as_slice(), b"\xff\x00", b"a\nb"] {
+        for bytes in [b"plain".as_slice(), b"\xff\x00", b"a\nb", br"a\x0ab"] {
             for encoding in ALL {
-                let (name, typed) = encoding.to_type(bytes);
-                assert_eq!(name.decode("key", &typed).expect("decodes"), bytes);
+                assert_eq!(encoding.decode_key("key", &encoding.show_key(bytes)).expect("decodes"), bytes);
             }
         }
     }

@@ -25,7 +25,7 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::failure::Failure;
 use crate::settings::{LogFormat, ServerSettings};
-use crate::text::bare;
+use crate::text::{bare, inert};
 use queue::Queue;
 use sampling::Traces;
 
@@ -116,9 +116,9 @@ fn lost(lines: u64) {
     tracing::warn!(lines, "a part of this log was lost: standard error was not read fast enough");
 }
 
-/// Prints a note for the user on standard error.
+/// Prints a note for the user on standard error. It cannot control a terminal.
 pub fn say(text: &str) {
-    let line = format!("{text}\n");
+    let line = format!("{}\n", inert(text));
     match QUEUE.get() {
         Some(queue) => queue.push(line.as_bytes()),
         None => {

@@ -107,6 +107,11 @@ fn refused(error: &clap::Error) -> u8 {
     if error.use_stderr() && wants_json(&typed, std::env::var_os("KONTIKI_OUTPUT").as_deref()) {
         return exit_code(OutputFormat::Json, Err(Failure::usage(sentence(error)).into()));
     }
+    // clap repeats a wrong argument, such as a file name from a pattern, and cannot tell its escape sequences from its own colours.
+    if error.use_stderr() && typed.iter().any(|word| word.to_string_lossy().contains(char::is_control)) {
+        log::say(error.to_string().trim_end());
+        return Exit::Usage as u8;
+    }
     match error.print() {
         Err(failed) if !error.use_stderr() => exit_code(OutputFormat::Table, Err(Stop::of_stdout(&failed))),
         _ => u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8),

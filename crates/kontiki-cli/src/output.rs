@@ -1,7 +1,9 @@
 //! Prints results on standard output: tables for people, JSON for programs. A closed pipe (`kontiki scan | head`) ends the
 //! program quietly.
 
-use std::io::{self, Write};
+mod listing;
+
+use std::io::{self, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
 
 use comfy_table::{ContentArrangement, Table, presets};
@@ -12,10 +14,12 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::{SFlag, fstat};
 use serde_json::{Map, Value};
 
+pub use self::listing::Listing;
 use crate::args::OutputFormat;
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
+use crate::text::inert;
 
 /// The maximum width of a value in a table, in characters. Longer values are truncated and shown with their size. JSON is
 /// never truncated.
@@ -65,9 +69,14 @@ impl Stop {
     }
 }
 
-/// Writes a line to standard output.
+/// Writes a line to standard output. It cannot control a terminal.
 pub fn line(text: &str) -> Result<(), Stop> {
-    bytes(format!("{text}\n").as_bytes())
+    bytes(format!("{}\n", inert(text)).as_bytes())
+}
+
+/// Writes a stored value and a line break. A file or a pipe gets the value unchanged.
+pub fn value(text: &str) -> Result<(), Stop> {
+    if io::stdout().is_terminal() { line(text) } else { bytes(format!("{text}\n").as_bytes()) }
 }
 
 /// Writes bytes to standard output and flushes them.
@@ -103,10 +112,21 @@ pub fn table(header: Option<&[&str]>, rows: impl IntoIterator<Item = Vec<String>
     if let Some(header) = header {
         table.set_header(header);
     }
-    table.add_rows(rows);
+    // Escape each cell now, so that the columns are as wide as what is printed.
+    table.add_rows(rows.into_iter().map(|row| row.iter().map(|cell| inert(cell).into_owned()).collect::<Vec<_>>()));
     let lines: Vec<_> = table.lines().map(|line| line.trim_end().to_owned()).collect();
     // Every cell is padded with a space on both sides. Drop the space at the start of each line.
     lines.iter().map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n")
+}
+
+/// Formats named facts, one on each line.
+pub fn facts(facts: Vec<(&str, String)>) -> String {
+    table(None, facts.into_iter().map(|(name, fact)| vec![name.to_owned(), fact]))
+}
+
+/// Formats a count, which is only a lower bound if counting has stopped early.
+pub fn at_least(count: u64, is_partial: bool) -> String {
+    if is_partial { format!("{count}+") } else { count.to_string() }
 }
 
 /// Formats a version as a JSON string, as proto3's JSON mapping does, because a version exceeds the 53-bit integer precision of
@@ -148,6 +168,18 @@ impl Output {
         }
         object.insert("version".to_owned(), version(row.version));
         Value::Object(object)
+    }
+
+    /// Adds bytes to a JSON object. See [`Encoding::add_field`].
+    pub fn add_field(self, object: &mut Value, name: &str, bytes: &[u8]) {
+        if let Some(fields) = object.as_object_mut() {
+            self.encoding.add_field(fields, name, bytes);
+        }
+    }
+
+    /// Formats a whole key, so that it can be typed back.
+    pub fn key(self, key: &[u8]) -> String {
+        self.encoding.show_key(key)
     }
 
     /// Formats a value for a table, on one line and truncated if it is long.

@@ -2,6 +2,8 @@
 //! `--data=`. A URL is rejected, because `s3://bucket` would otherwise silently become a local folder.
 
 use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -76,6 +78,19 @@ fn below_home(typed: &Path, folder: &Path, home: Option<&Path>) -> Result<PathBu
         }
         _ => Ok(as_typed),
     }
+}
+
+/// Reads a file of settings, certificates or state. It stops one byte past the limit, because the path may be that of a device or of
+/// a huge file.
+pub fn read_small(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    const BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+    let mut bytes = Vec::new();
+    if File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
+        let why = format!("it is larger than the limit of {BYTES_MAX} bytes; check that the path is right");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -173,7 +173,7 @@ impl InitialPartitioning {
                 trimmed.join(",")
             )));
         }
-        Ok(Self::At(typed.iter().map(|key| encoding.decode("boundary", key)).collect::<Result<_, _>>()?))
+        Ok(Self::At(typed.iter().map(|key| encoding.decode_key("boundary", key)).collect::<Result<_, _>>()?))
     }
 }
 

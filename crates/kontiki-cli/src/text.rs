@@ -1,12 +1,10 @@
 //! Normalises text from variables, settings files and other systems: quotes and spaces around it, byte-order marks,
 //! UTF-16.
 
+use std::borrow::Cow;
 use std::io::Read;
 
 use encoding_rs_io::DecodeReaderBytesBuilder;
-
-/// The byte-order mark, which some editors put before a text.
-const MARK: &str = "\u{feff}";
 
 /// Strips surrounding whitespace and one pair of quotes from a setting. The quotes are still present if no shell has processed
 /// the value, as in the lists of Compose files.
@@ -37,9 +35,24 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
     })
 }
 
-/// Strips a byte-order mark from a line. Any line may have one if files were concatenated.
-pub fn without_mark(line: &[u8]) -> &[u8] {
-    line.strip_prefix(MARK.as_bytes()).unwrap_or(line)
+/// Escapes the characters with which a text could control a terminal, and keeps line breaks and tabs. JSON keeps its meaning, because
+/// only the characters that it cannot contain become `\xNN`.
+pub fn inert(text: &str) -> Cow<'_, str> {
+    let reorders = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_active = |c: char| (c.is_control() && c != '\n' && c != '\t') || reorders(c);
+    if !text.contains(is_active) {
+        return text.into();
+    }
+
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            _ if !is_active(c) => escaped.push(c),
+            ..' ' => escaped += &format!("\\x{:02x}", u32::from(c)),
+            _ => escaped += &format!("\\u{:04x}", u32::from(c)),
+        }
+    }
+    escaped.into()
 }
 
 /// Quotes a word for the shell if necessary.
@@ -73,7 +86,7 @@ mod tests {
     fn text_is_read_in_every_form_that_editors_save() {
         let text = "data = \"å 😀\"\r\nx = 1";
         let utf16 = |bytes: fn(u16) -> [u8; 2], text: &str| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-        let marked = format!("{MARK}{text}");
+        let marked = format!("\u{feff}{text}");
         for bytes in
             [text.into(), marked.clone().into_bytes(), utf16(u16::to_le_bytes, &marked), utf16(u16::to_be_bytes, &marked)]
         {
@@ -81,6 +94,14 @@ mod tests {
         }
         assert_eq!(decode(b"").as_deref(), Ok(""));
         assert!(decode(b"a = 1\nb = \"\xe5\"").expect_err("Latin-1").contains("line 2 is not UTF-8"));
+    }
+
+    #[test]
+    fn no_text_controls_a_terminal_and_json_keeps_its_meaning() {
+        let text = "å\u{1b}[2J\r\u{9b}\u{202e}\n\t";
+        assert_eq!(inert(text), "å\\x1b[2J\\x0d\\u009b\\u202e\n\t");
+        let json = serde_json::to_string(text).expect("JSON");
+        assert_eq!(serde_json::from_str::<String>(&inert(&json)).expect("JSON"), text);
     }
 
     #[test]

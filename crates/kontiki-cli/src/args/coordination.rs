@@ -52,6 +52,9 @@ pub struct LockArgs {
     /// The command and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
+    /// How `kontiki locks` names this holder [default: HOST[PID]]
+    #[arg(long, value_name = "TEXT")]
+    pub label: Option<String>,
     /// TTL of the lock: how long it counts as held while the cluster does not answer
     #[arg(long, default_value = "10s", value_parser = ttl, value_name = "TIME")]
     pub ttl: Duration,

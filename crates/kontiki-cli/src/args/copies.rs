@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use kontiki::Level;
 use kontiki_backup::Location;
 
@@ -65,6 +66,19 @@ pub struct RestoreInto {
     /// The name of the new namespace.
     pub name: String,
     /// Whether to replace an existing namespace of that name.
+    pub replace: bool,
+}
+
+/// The arguments for restoring the keys under a prefix into a running cluster.
+#[derive(Debug)]
+pub struct RestorePrefix {
+    /// The backup, with the locations of the earlier backups in its chain.
+    pub from: kontiki_backup::Restore,
+    /// Whether the backup is chosen by its time, so that the output must name it.
+    pub is_chosen: bool,
+    /// The prefix.
+    pub prefix: Bytes,
+    /// Whether the cluster may have keys under the prefix.
     pub replace: bool,
 }
 

@@ -56,13 +56,18 @@ fn obeyed(task: &Task) -> Vec<Options> {
         | Task::Scan(_)
         | Task::Watch { .. }
         | Task::Lock(..)
+        | Task::Locks(_)
+        | Task::Queue(_)
+        | Task::RestorePrefix(_)
         | Task::Lease(_)
         | Task::Import(_)
         | Task::Export(_)
         | Task::Partition(PartitionTask::Split(_) | PartitionTask::Merge(_))
         | Task::User(UserCommand::Grant(_) | UserCommand::Revoke(_)) => connected(&[NAMESPACE, ENCODING]),
 
-        Task::Backup(_) | Task::RestoreInto(_) | Task::Etcd(_) | Task::Replicas(_) | Task::Console(_) => connected(&[NAMESPACE]),
+        Task::Table(_) | Task::Backup(_) | Task::RestoreInto(_) | Task::Etcd(_) | Task::Replicas(_) | Task::Console(_) => {
+            connected(&[NAMESPACE])
+        }
 
         Task::Partition(PartitionTask::List) | Task::Transactions | Task::User(UserCommand::List) => connected(&[ENCODING]),
 
@@ -106,6 +111,7 @@ fn overruled(args: &HighArgs, option: &str) -> Option<&'static str> {
         (Task::Restore(restore), "encoding") if !matches!(restore.partitioning, Some(InitialPartitioning::At(_))) => {
             Some("without --boundaries")
         }
+        (Task::Import(import), "encoding") if import.from.is_some() => Some("with --from"),
         (Task::Export(export), "append") if export.target == Target::Stdout => Some("on standard output"),
         (Task::Get { raw: true, .. }, "output") if is_json => Some("with --raw, except on errors"),
         (Task::Completions(_) | Task::ManPages(_), "output") if is_json => Some("on this command, except on its errors"),

@@ -11,12 +11,14 @@ use kontiki::{Increment, NamespaceChange, PartitionId, ReadLevel, Version, Watch
 use super::access::{AccessCommand, CertCommand, UserCommand};
 use super::backup::{BackupArgs, BackupCommand, VerifyArgs};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
-use super::copies::{BackupTo, Recover, Restore, RestoreInto, source};
+use super::copies::{BackupTo, Recover, Restore, RestoreInto, RestorePrefix, source};
 use super::low::{
-    Command, DeleteArgs, ExportArgs, ImportArgs, LowArgs, OutputFormat, PutArgs, RecoverArgs, RestoreArgs, TxnCommand, Typed,
+    Command, DeleteArgs, ExportArgs, Foreign, ImportArgs, LowArgs, OutputFormat, PutArgs, RecoverArgs, RestoreArgs, TxnCommand,
+    Typed,
 };
 use super::node::NodeCommand;
 use super::partition::PartitionTask;
+use super::recipes::{LocksArgs, QueueCommand, TableCommand};
 use super::replicas::ReplicasChange;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
@@ -140,6 +142,12 @@ pub enum Task {
     },
     /// Run a command while holding the distributed lock with this name.
     Lock(Bytes, LockArgs),
+    /// List locks and elections.
+    Locks(LocksArgs),
+    /// Read typed tables.
+    Table(TableCommand),
+    /// Show or change queues.
+    Queue(QueueCommand),
     /// Show or revoke leases.
     Lease(LeaseCommand),
     /// Import rows from a file.
@@ -158,6 +166,8 @@ pub enum Task {
     Restore(Restore),
     /// Create a new namespace from a backup.
     RestoreInto(RestoreInto),
+    /// Bring back the keys under a prefix from a backup.
+    RestorePrefix(RestorePrefix),
     /// Create a new cluster from the surviving data directories of an old one.
     Recover(Recover),
     /// Show the status of the nodes.
@@ -241,6 +251,8 @@ pub struct Scan {
 pub struct Import {
     /// The file; `None` is standard input.
     pub file: Option<PathBuf>,
+    /// The program that has written the file, unless it has Kontiki's own format.
+    pub from: Option<Foreign>,
     /// The checkpoint file, if any.
     pub state: Option<PathBuf>,
     /// Whether to ignore the checkpoint and start over.
@@ -284,6 +296,18 @@ pub enum Source {
     File(PathBuf),
     /// Standard input, read until end of file.
     Stdin,
+}
+
+impl Source {
+    /// Chooses between a value on the command line and a file, where `-` is standard input.
+    pub fn of(typed: Option<String>, file: Option<PathBuf>, encoding: Encoding) -> Result<Self, Failure> {
+        match (typed, file) {
+            (Some(typed), _) => encoding.decode("value", &typed).map(Self::Given),
+            (None, Some(path)) if path == Path::new("-") => Ok(Self::Stdin),
+            (None, Some(path)) => Ok(Self::File(path)),
+            (None, None) => Err(Failure::usage("no value; give one, or a file")),
+        }
+    }
 }
 
 /// Where an export goes.
@@ -422,7 +446,10 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
             level: args.level.level,
         }),
         Command::Watch(args) => watch(args, encoding)?,
-        Command::Lock(args) => Task::Lock(encoding.decode("name", &args.name)?, args),
+        Command::Lock(args) => Task::Lock(encoding.decode_key("name", &args.name)?, args),
+        Command::Locks(args) => Task::Locks(args),
+        Command::Table(command) => Task::Table(command),
+        Command::Queue(command) => Task::Queue(command),
         Command::Lease(command) => Task::Lease(command),
         Command::Import(args) => import(args, namespace),
         Command::Export(args) => export(args, encoding)?,
@@ -461,6 +488,11 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
 fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
     let is_chosen = args.choice.at.is_some() || args.choice.history.is_some();
     let from = source(args.from, args.base, args.choice)?;
+    if let Some(typed) = args.prefix {
+        let prefix = encoding.decode_key("prefix", &typed)?;
+        return Ok(Task::RestorePrefix(RestorePrefix { from, is_chosen, prefix, replace: args.replace }));
+    }
+
     let data = match (args.data, args.into, namespace) {
         (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, is_chosen, name, replace: args.replace })),
         (Some(data), None, None) => data,
@@ -496,7 +528,7 @@ fn backup(args: BackupArgs) -> Result<Task, Failure> {
 }
 
 fn key_of(typed: &str, encoding: Encoding) -> Result<Bytes, Failure> {
-    let key = encoding.decode("key", typed)?;
+    let key = encoding.decode_key("key", typed)?;
     if key.is_empty() {
         return Err(Failure::usage("the key is empty; a key has 1 byte or more"));
     }
@@ -504,12 +536,7 @@ fn key_of(typed: &str, encoding: Encoding) -> Result<Bytes, Failure> {
 }
 
 fn put(args: PutArgs, encoding: Encoding) -> Result<Task, Failure> {
-    let value = match (args.value, args.value_file) {
-        (Some(typed), _) => Source::Given(encoding.decode("value", &typed)?),
-        (None, Some(path)) if path == Path::new("-") => Source::Stdin,
-        (None, Some(path)) => Source::File(path),
-        (None, None) => return Err(Failure::usage("no value; give one, or --value-file")),
-    };
+    let value = Source::of(args.value, args.value_file, encoding)?;
     let expiry = if args.keep_ttl { Expiry::Kept } else { args.ttl.map_or(Expiry::Never, Expiry::After) };
     Ok(Task::Put {
         key: key_of(&args.key, encoding)?,
@@ -569,15 +596,15 @@ fn conditions(args: ConditionArgs, encoding: Encoding) -> Result<Vec<Condition>,
 
 fn span(args: &RangeArgs, encoding: Encoding) -> Result<KeySpan, Failure> {
     if let Some(typed) = &args.prefix {
-        let prefix = encoding.decode("prefix", typed)?;
+        let prefix = encoding.decode_key("prefix", typed)?;
         return Ok(KeySpan { end: key::prefix_end(&prefix), start: prefix });
     }
     let end_of =
-        |what: &str, typed: &Option<String>| typed.as_deref().map_or(Ok(Bytes::new()), |typed| encoding.decode(what, typed));
+        |what: &str, typed: &Option<String>| typed.as_deref().map_or(Ok(Bytes::new()), |typed| encoding.decode_key(what, typed));
     let span = KeySpan { start: end_of("start", &args.start)?, end: end_of("end", &args.end)? };
     if !span.end.is_empty() && span.start > span.end {
-        let start = encoding.show(&span.start);
-        let end = encoding.show(&span.end);
+        let start = encoding.show_key(&span.start);
+        let end = encoding.show_key(&span.end);
         return Err(Failure::usage(format!("the range is reversed: start `{start}` lies after end `{end}`")));
     }
     Ok(span)
@@ -613,14 +640,14 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
     let restart = args.restart;
     let concurrency = args.concurrency as usize;
     let retry_timeout = args.patience;
-    Task::Import(Import { file, state, restart, force: args.force, concurrency, retry_timeout })
+    Task::Import(Import { file, from: args.from, state, restart, force: args.force, concurrency, retry_timeout })
 }
 
 fn export(args: ExportArgs, encoding: Encoding) -> Result<Task, Failure> {
     let mut span = span(&args.range, encoding)?;
-    let after = args.after.map(|typed| (typed, encoding)).or(args.after_hex.map(|typed| (typed, Encoding::Hex)));
-    if let Some((typed, its_encoding)) = &after {
-        let key = key_of(typed, *its_encoding)?;
+    let after = args.after;
+    if let Some(typed) = &after {
+        let key = key_of(typed, encoding)?;
         if key < span.start || (!span.end.is_empty() && key >= span.end) {
             return Err(Failure::usage(format!(
                 "the key `{typed}` to resume after is outside the range; give the range and the --encoding of the first run"

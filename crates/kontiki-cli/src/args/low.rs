@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use kontiki::{Level, PartitionId, ReadLevel, limits};
 
 use super::access::{AccessCommand, CertCommand, UserCommand};
@@ -17,6 +17,7 @@ use super::local::LocalArgs;
 use super::namespace::{self, NamespaceCommand};
 use super::node::NodeCommand;
 use super::partition::PartitionCommand;
+use super::recipes::{LocksArgs, QueueCommand, TableCommand};
 use super::replicas::ReplicasCommand;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
@@ -44,7 +45,7 @@ Exit codes:
   130  stopped by SIGINT; 128 plus the number of any other signal
 
 Keys and values:
-  Text is taken exactly as typed, without escapes. Tables show bytes that are not printable as \\xNN.
+  Keys are typed as they are printed: \\xNN is any byte, and \\\\ is a backslash. Values are taken exactly as typed.
   JSON output is exact: the field name gives the encoding (key, key_hex, key_base64); import reads all three.
 
 Start one node on this machine and use it:
@@ -114,7 +115,7 @@ pub struct Global {
     /// With get, put, add, delete and scan: print on stderr where the call spent its time
     #[arg(long, global = true, help_heading = CLIENT_OPTIONS)]
     pub explain: bool,
-    /// Output format: a table for people, or JSON for programs (one document, or one per line for scan and watch; errors too)
+    /// Output format: a table for people, or JSON for programs (one document, or one per line for scan, watch and the lists of table, queue and locks; errors too)
     #[arg(
         long,
         short,
@@ -198,16 +199,24 @@ pub enum Command {
     Watch(WatchArgs),
     /// Run a command while holding a lock: kontiki lock NAME -- COMMAND
     Lock(LockArgs),
+    /// List the locks and elections, with their holders and waiters
+    Locks(LocksArgs),
+    /// List typed tables, and read their rows by key or through an index
+    #[command(subcommand)]
+    Table(TableCommand),
+    /// List queues and their jobs; push, retry and cancel jobs; pause and resume a queue
+    #[command(subcommand)]
+    Queue(QueueCommand),
     /// List, show or revoke leases
     #[command(subcommand)]
     Lease(LeaseCommand),
-    /// Write the rows of a JSON Lines file; run it again after an interruption to resume
+    /// Write the rows of a JSON file; run it again after an interruption to resume
     Import(ImportArgs),
     /// Write rows as JSON Lines, in key order, from one snapshot
     Export(ExportArgs),
     /// Write a snapshot of all partitions to a directory or to S3 while the cluster serves, or list or verify backups
     Backup(BackupArgs),
-    /// Build the data directory of a new cluster from a backup, or restore one namespace into a running cluster
+    /// Build the data directory of a new cluster from a backup, or restore one namespace, table or prefix into a running cluster
     Restore(RestoreArgs),
     /// Build the data directory of a new cluster from the surviving nodes of one that has lost its quorum
     Recover(RecoverArgs),
@@ -391,15 +400,18 @@ pub struct ScanArgs {
 /// Arguments of `import`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each line is one row, such as {\"key\":\"a\",\"value\":\"b\"}. Bytes that are not text are given as key_hex, key_base64, \
+A row looks like {\"key\":\"a\",\"value\":\"b\"}. Rows follow each other, or stand in an array. Bytes that are not text are given as key_hex, key_base64, \
 value_hex or value_base64; --encoding applies to the fields key and value. \
-A row with ttl_ms expires after that time. Of two lines with one key, the later wins. Progress is \
+A row with ttl_ms expires after that time. Of two rows with one key, the later wins. Progress is \
 kept in the checkpoint file: after an interruption the same command resumes from there, and removes the file once all rows are \
 written.")]
 pub struct ImportArgs {
     /// The file; - is standard input
     #[arg(value_parser = paths::parser())]
     pub file: PathBuf,
+    /// Read the JSON of `etcdctl get --write-out json`, without the keys that have a lease, or that of `consul kv export`
+    #[arg(long, value_name = "PROGRAM", value_parser = OneOf::<Foreign>::words())]
+    pub from: Option<Foreign>,
     /// The checkpoint file [default: FILE.kontiki-import; none for standard input and pipes]
     #[arg(long, value_name = "FILE", value_parser = paths::parser())]
     pub state: Option<PathBuf>,
@@ -417,6 +429,14 @@ pub struct ImportArgs {
     pub patience: Duration,
 }
 
+/// Another program, whose dump is imported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Foreign {
+    // No doc comments here: they would make clap print every option's help in its long form.
+    Etcd,
+    Consul,
+}
+
 /// Arguments of `export`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -429,11 +449,8 @@ pub struct ExportArgs {
     #[command(flatten)]
     pub range: RangeArgs,
     /// Resume after this key, the last one written; in the encoding of --encoding
-    #[arg(long, value_name = "KEY", overrides_with_all = ["after", "after_hex"])]
+    #[arg(long, value_name = "KEY", overrides_with = "after")]
     pub after: Option<String>,
-    /// Like --after, in hexadecimal whatever --encoding says
-    #[arg(long, value_name = "KEY", overrides_with_all = ["after", "after_hex"])]
-    pub after_hex: Option<String>,
     /// Append to an existing file instead of refusing it
     #[arg(long, requires = "file")]
     pub append: bool,
@@ -446,6 +463,7 @@ pub struct ExportArgs {
 #[command(after_help = "\
 The new cluster has one node, number 1, and an id of its own: clients and tokens of the old cluster are refused. Restore on one machine only, and start \
 that node first. With their usual --members or --join, the other nodes then join it with empty directories. No node starts on the directory of an interrupted restore; the same command starts over.")]
+#[command(group = ArgGroup::new("running").args(["into", "prefix"]))]
 pub struct RestoreArgs {
     /// The backup: a directory, s3://BUCKET/PREFIX, or a file of `etcdctl snapshot save`
     #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
@@ -457,15 +475,19 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
     pub base: Vec<TypedLocation>,
     /// The new data directory: new or empty
-    #[arg(long, value_name = "DIR", required_unless_present = "into", value_parser = paths::parser())]
+    #[arg(long, value_name = "DIR", required_unless_present = "running", value_parser = paths::parser())]
     pub data: Option<PathBuf>,
     /// Instead, create this namespace in the running cluster, with the keys of the backup's namespace; --namespace chooses
     /// one of several
     #[arg(long, value_name = "NAME", value_parser = namespace::name, conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"])]
     pub into: Option<String>,
+    /// Instead, bring back the keys with this prefix in the running cluster; users/. is the table users. Until the command has
+    /// finished, its tables refuse writes and index lookups
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"])]
+    pub prefix: Option<String>,
     /// With --into: if the namespace exists, replace it in one step. Its quotas and grants stay, and its former keys are kept
-    /// for 24 hours
-    #[arg(long, requires = "into", conflicts_with = "data")]
+    /// for 24 hours. With --prefix: overwrite existing keys, and delete those that the backup lacks
+    #[arg(long, requires = "running", conflicts_with = "data")]
     pub replace: bool,
     /// Number of evenly split partitions of the new cluster [default: the boundaries of the old one]
     #[arg(long, value_name = "N", conflicts_with = "boundaries", value_parser = amounts::within::<1, { limits::PARTITIONS_MAX - 1 }>)]

@@ -112,7 +112,7 @@ impl PartitionCommand {
 }
 
 fn split_key(typed: &str, encoding: Encoding) -> Result<Bytes, Failure> {
-    let key = encoding.decode("key of --at", typed)?;
+    let key = encoding.decode_key("key of --at", typed)?;
     if key.is_empty() {
         return Err(Failure::usage("the key of --at is empty; give the first key of the right partition, 1 byte or more"));
     }

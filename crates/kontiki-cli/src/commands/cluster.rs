@@ -301,7 +301,7 @@ pub fn user_bound(internal: &[u8]) -> &[u8] {
 
 /// Formats a user key for use in a sentence. Text is quoted, because a key may be a space.
 pub fn show_key(user: &[u8], encoding: Encoding) -> String {
-    if encoding == Encoding::Text { format!("\"{}\"", encoding.show(user)) } else { encoding.show(user) }
+    if encoding == Encoding::Text { format!("\"{}\"", encoding.show_key(user)) } else { encoding.show_key(user) }
 }
 
 /// Formats a range of internal keys as user keys.

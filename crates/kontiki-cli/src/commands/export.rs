@@ -18,24 +18,26 @@ use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
-use crate::text::for_shell;
+use crate::text::{for_shell, inert};
 use crate::values::show_rows;
 
 /// The permissions of a new file: only its owner may read it.
 const FILE_MODE: u32 = 0o600;
 
 /// The destination of the rows, with a record of what has been written.
-struct Sink {
+pub struct Sink {
     writer: BufWriter<Box<dyn AsyncWrite + Send + Unpin>>,
     name: String,
     stdout: bool,
-    rows: u64,
+    /// The number of rows written.
+    pub rows: u64,
     bytes: u64,
     last: Option<Bytes>,
 }
 
 impl Sink {
-    async fn open(target: &Target) -> Result<Self, Failure> {
+    /// Opens the file, or standard output.
+    pub async fn open(target: &Target) -> Result<Self, Failure> {
         let options = |path: &std::path::Path, append: bool| {
             let mut options = tokio::fs::OpenOptions::new();
             let path = path.to_path_buf();
@@ -81,16 +83,23 @@ impl Sink {
         if let Some(ttl_ms) = ttl_ms {
             object["ttl_ms"] = ttl_ms.into();
         }
-        let line = format!("{object}\n");
-        let written = self.writer.write_all(line.as_bytes()).await;
-        written.map_err(|error| self.failed(&error))?;
-        self.rows += 1;
-        self.bytes += line.len() as u64;
+        self.write_line(&object.to_string()).await?;
         self.last = Some(row.key);
         Ok(())
     }
 
-    async fn flush(&mut self) -> Result<(), Stop> {
+    /// Writes the JSON of one row.
+    pub async fn write_line(&mut self, json: &str) -> Result<(), Stop> {
+        let line = format!("{}\n", inert(json));
+        let written = self.writer.write_all(line.as_bytes()).await;
+        written.map_err(|error| self.failed(&error))?;
+        self.rows += 1;
+        self.bytes += line.len() as u64;
+        Ok(())
+    }
+
+    /// Writes the buffered rows.
+    pub async fn flush(&mut self) -> Result<(), Stop> {
         let flushed = self.writer.flush().await;
         flushed.map_err(|error| self.failed(&error))
     }
@@ -140,10 +149,7 @@ impl Invocation<'_> {
     /// Returns the command that exports the rest. It keeps `--encoding`, which applies to the range and to the rows too, and relies
     /// on a later `--after` overriding an earlier one.
     fn resumed_after(&self, last: &[u8]) -> String {
-        let after = match self.encoding.to_type(last) {
-            (encoding, typed) if encoding == self.encoding => format!("--after={typed}"),
-            _ => format!("--after-hex={}", hex::encode(last)),
-        };
+        let after = format!("--after={}", self.encoding.show_key(last));
         let append = matches!(self.target, Target::New(_)).then(|| "--append".to_owned());
 
         // Options must precede a final `-- FILE`.
@@ -271,7 +277,7 @@ mod tests {
             (
                 invocation("export f --prefix j", &new),
                 &b"j\xff"[..],
-                "run `kontiki export f --prefix j --append --after-hex=6aff`",
+                r"run `kontiki export f --prefix j --append '--after=j\xff'`",
             ),
             (invocation("export -- -f", &new), &b"a"[..], "run `kontiki export --append --after=a -- -f`"),
             (invocation("export f --append --after=a", &append), &b"it's"[..], r"f --append --after=a '--after=it'\''s'`"),

@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::lines::{InputRow, Lines};
-use super::tables::ImportGuard;
+use super::table_guard::ImportGuard;
 use crate::args::Import;
 use crate::checkpoint::Checkpoint;
 use crate::encoding::Encoding;
@@ -139,7 +139,7 @@ pub struct Opened {
 
 /// Opens the input.
 pub async fn open(import: Import, encoding: Encoding) -> Result<Opened, Failure> {
-    let mut lines = Lines::open(import.file.as_deref()).await?.encoded_in(encoding);
+    let mut lines = Lines::open(import.file.as_deref()).await?.in_format(import.from, encoding);
     let earlier = match (&import.state, import.restart) {
         (Some(path), false) => Checkpoint::load(path)?,
         _ => None,
@@ -274,7 +274,7 @@ where
             }
             Some(flown) = pending_puts.next(), if !pending_puts.is_empty() => {
                 let (line, result, took) = flown.map_err(|error| Failure::internal(format!("a put did not complete: {error}")))?;
-                let key = || Encoding::Text.show(&line.key);
+                let key = || Encoding::Text.show_key(&line.key);
                 result.map_err(|error| Failure { message: format!("line {} (key `{}`): {error}", line.after.lines, key()), ..Failure::from(error) })?;
                 keys.remove(&line.key);
                 bytes.acknowledge(&line, took);

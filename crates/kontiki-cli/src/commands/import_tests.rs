@@ -106,7 +106,7 @@ async fn all_rows_arrive_and_the_window_holds() {
     let (imported, ()) = tokio::join!(put_rows(&mut lines, &put, 16, &mut progress, std::future::pending()), full);
     imported.expect("imports");
     assert_eq!(store.rows().len(), 500);
-    assert_eq!((progress.acknowledged.rows, progress.acknowledged.offset_bytes), (500, text.len() as u64));
+    assert_eq!((progress.acknowledged.rows, progress.acknowledged.offset_bytes), (500, text.trim_end().len() as u64));
     assert_eq!(*store.most_under_way.lock().expect("not poisoned"), 16);
 }
 

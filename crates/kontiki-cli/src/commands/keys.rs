@@ -5,18 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki::{AddRefusal, CallError, Error, Increment, OpResult, ReadLevel, Reject, Row, Ttl};
+use kontiki::{AddRefusal, CallError, Error, Increment, OpResult, ReadLevel, Reject, Row, Ttl, limits};
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use serde_json::{Map, Value, json};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use super::tables;
+use super::table_guard;
 use crate::args::{Condition, Expiry, KeySpan, OutputFormat, Scan, Source};
 use crate::failure::{Exit, Failure};
-use crate::output::{self, Output, Stop};
+use crate::output::{self, Listing, Output, Stop};
 use crate::values;
-
-/// The number of rows formatted together as one table: enough for even columns, yet few enough to buffer.
-const TABLE_ROWS: usize = 1000;
 
 /// Prints a key's value. Fails with exit code 1 if the key does not exist.
 pub async fn get(client: &Client, output: Output, key: Bytes, raw: bool, level: ReadLevel) -> Result<(), Stop> {
@@ -25,8 +23,8 @@ pub async fn get(client: &Client, output: Output, key: Bytes, raw: bool, level: 
     match output.format {
         _ if raw => output::bytes(&row.value),
         OutputFormat::Table => {
-            let what = format!("the value of `{}`", output.encoding.show(&key));
-            output::line(&output.encoding.exact(&what, &row.value)?)
+            let what = format!("the value of `{}`", output.key(&key));
+            output::value(&output.encoding.exact(&what, &row.value)?)
         }
         OutputFormat::Json => {
             let mut object = output.row(&row, true);
@@ -56,11 +54,11 @@ pub async fn put(
         Expiry::Kept => (batch.put_keeping_ttl(key.clone(), value), String::new()),
     };
 
-    let batch = batch.and(tables::guard_key(client, &key, force).await?);
+    let batch = batch.and(table_guard::guard_key(client, &key, force).await?);
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let version = seen.value.version;
     output.confirm(
-        || format!("put `{}` at version {version}{ends}", output.encoding.show(&key)),
+        || format!("put `{}` at version {version}{ends}", output.key(&key)),
         || {
             let mut object = Map::new();
             output.encoding.add_field(&mut object, "key", &key);
@@ -82,7 +80,7 @@ pub async fn add(
 ) -> Result<(), Stop> {
     let options: Vec<_> = conditions.iter().map(Condition::option).collect();
     let batch = conditional(&key, conditions).add(key.clone(), increment);
-    let batch = batch.and(tables::guard_key(client, &key, force).await?);
+    let batch = batch.and(table_guard::guard_key(client, &key, force).await?);
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let value = seen.value.results.first().and_then(OpResult::number);
     let value = value.ok_or_else(|| Failure::internal("the node answered an add with another kind of result"))?;
@@ -117,7 +115,7 @@ pub async fn touch(client: &Client, output: Output, key: Bytes, ttl: Duration) -
         return Err(missing(output, &key).into());
     }
     output.confirm(
-        || format!("`{}` expires in {}", output.encoding.show(&key), humantime::format_duration(ttl)),
+        || format!("`{}` expires in {}", output.key(&key), humantime::format_duration(ttl)),
         || {
             let mut object = Map::new();
             output.encoding.add_field(&mut object, "key", &key);
@@ -128,24 +126,29 @@ pub async fn touch(client: &Client, output: Output, key: Bytes, ttl: Duration) -
 }
 
 fn missing(output: Output, key: &[u8]) -> Failure {
-    Failure::not_found(format!("the key `{}` is not there", output.encoding.show(key)))
+    Failure::not_found(format!("the key `{}` is not there", output.key(key)))
 }
 
-async fn read_value(source: Source) -> Result<Bytes, Failure> {
-    use tokio::io::AsyncReadExt as _;
-    match source {
-        Source::Given(value) => Ok(value),
+/// Reads a value, and stops one byte past the limit, because the input may be endless.
+pub async fn read_value(source: Source) -> Result<Bytes, Failure> {
+    let failed = |name: &str, error| Failure::file(format!("reading the value from {name}"), &error);
+    let (name, input): (_, Box<dyn AsyncRead + Send + Unpin>) = match source {
+        Source::Given(value) => return Ok(value),
+        Source::Stdin => ("standard input".to_owned(), Box::new(tokio::io::stdin())),
         Source::File(path) => {
-            let value = tokio::fs::read(&path).await;
-            value.map(Bytes::from).map_err(|error| Failure::file(format!("reading the value from {}", path.display()), &error))
+            let name = path.display().to_string();
+            let file = tokio::fs::File::open(&path).await.map_err(|error| failed(&name, error))?;
+            (name, Box::new(file))
         }
-        Source::Stdin => {
-            let mut value = Vec::new();
-            let read = tokio::io::stdin().read_to_end(&mut value).await;
-            read.map_err(|error| Failure::file("reading the value from standard input", &error))?;
-            Ok(Bytes::from(value))
-        }
+    };
+
+    let limit = limits::VALUE_BYTES_MAX;
+    let mut value = Vec::new();
+    input.take(limit as u64 + 1).read_to_end(&mut value).await.map_err(|error| failed(&name, error))?;
+    if value.len() > limit {
+        return Err(Failure::usage(format!("{name} is too large for a value: the limit is {limit} bytes; store it in parts")));
     }
+    Ok(value.into())
 }
 
 fn conditional(key: &Bytes, conditions: Vec<Condition>) -> WriteBatch {
@@ -178,13 +181,13 @@ fn refused(error: Error, options: &[&str]) -> Failure {
 pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec<Condition>, force: bool) -> Result<(), Stop> {
     let options: Vec<_> = conditions.iter().map(Condition::option).collect();
     let batch = conditional(&key, conditions).delete(key.clone());
-    let batch = batch.and(tables::guard_key(client, &key, force).await?);
+    let batch = batch.and(table_guard::guard_key(client, &key, force).await?);
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let existed = matches!(seen.value.results.first(), Some(OpResult::Deleted { existed: true }));
     let version = seen.value.version;
     output.confirm(
         || {
-            let key = output.encoding.show(&key);
+            let key = output.key(&key);
             if existed { format!("deleted `{key}` at version {version}") } else { format!("`{key}` was not there") }
         },
         || {
@@ -200,7 +203,7 @@ pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec
 
 /// Removes a range.
 pub async fn delete_range(client: &Client, output: Output, span: KeySpan, force: bool) -> Result<(), Stop> {
-    tables::guard_range(client, &span, force).await?;
+    table_guard::guard_range(client, &span, force).await?;
     let done = client.delete_pages(span.start, span.end).await;
     let count = done.map(|seen| seen.value).map_err(|error| {
         Failure::from(error).with_advice("some keys of the range may be gone already: run it again to finish")
@@ -221,53 +224,20 @@ pub async fn scan(client: &Client, output: Output, scan: Scan) -> Result<(), Sto
         options = options.limit(limit).not_resumable();
     }
 
-    let rows = client.scan(options);
+    let mut rows = client.scan(options);
     if scan.count {
         let count = rows.try_fold(0_u64, |count, _| async move { Ok(count + 1) }).await?;
         return output.print(|| count.to_string(), || json!({ "count": count }));
     }
 
-    let mut chunks = rows.ready_chunks(TABLE_ROWS);
-    let mut held: Vec<Row> = Vec::new();
-    let mut first = true;
-    while let Some(chunk) = chunks.next().await {
-        for row in chunk {
-            // Print the rows received so far before reporting an error.
-            match row {
-                Ok(row) => held.push(row),
-                Err(error) => {
-                    print_rows(output, &held, scan.keys_only, first)?;
-                    return Err(error.into());
-                }
-            }
-        }
-
-        if output.format == OutputFormat::Json || held.len() >= TABLE_ROWS {
-            print_rows(output, &held, scan.keys_only, first)?;
-            first = false;
-            held.clear();
-        }
+    let header: &[&str] = if scan.keys_only { &["KEY", "VERSION"] } else { &["KEY", "VERSION", "VALUE"] };
+    let mut listing = Listing::new(output, header);
+    while let Some(row) = listing.checked(rows.next().await)? {
+        let cells = || {
+            let value = (!scan.keys_only).then(|| output.cell(&row.value));
+            [output.key(&row.key), row.version.to_string()].into_iter().chain(value).collect()
+        };
+        listing.push(cells, || output.row(&row, !scan.keys_only))?;
     }
-    print_rows(output, &held, scan.keys_only, first)
-}
-
-fn print_rows(output: Output, rows: &[Row], keys_only: bool, first: bool) -> Result<(), Stop> {
-    if rows.is_empty() {
-        return Ok(());
-    }
-    let text = match output.format {
-        OutputFormat::Json => rows.iter().map(|row| output.row(row, !keys_only).to_string()).collect::<Vec<_>>().join("\n"),
-        OutputFormat::Table => {
-            let header: &[&str] = if keys_only { &["KEY", "VERSION"] } else { &["KEY", "VERSION", "VALUE"] };
-            let cells = rows.iter().map(|row| {
-                let mut cells = vec![output.cell(&row.key), row.version.to_string()];
-                if !keys_only {
-                    cells.push(output.cell(&row.value));
-                }
-                cells
-            });
-            output::table(first.then_some(header), cells)
-        }
-    };
-    output::line(&text)
+    Ok(())
 }

@@ -24,7 +24,7 @@ pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> Resu
                 return Err(missing(id).into());
             }
             let count = lease.key_count;
-            let at = output.cell(&lease.at);
+            let at = output.key(&lease.at);
             let keys = if count == 1 { "key" } else { "keys" };
             output.confirm(|| format!("revoked the lease {id} at `{at}`, with {count} {keys}"), || object(output, &lease))
         }
@@ -43,7 +43,7 @@ fn show(output: Output, lease: &LeaseStatus) -> Result<(), Stop> {
     let human = || {
         let mut lines = vec![table(output, std::slice::from_ref(lease))];
         lines.extend(lease.keys.first().map(|_| "\nKEY".to_owned()));
-        lines.extend(lease.keys.iter().map(|key| output.cell(key)));
+        lines.extend(lease.keys.iter().map(|key| output.key(key)));
         let more = lease.key_count.saturating_sub(lease.keys.len() as u64);
         lines.extend((more > 0).then(|| format!("and {more} more")));
         lines.join("\n")
@@ -65,7 +65,7 @@ fn table(output: Output, leases: &[LeaseStatus]) -> String {
     let row = |lease: &LeaseStatus| {
         vec![
             lease.id.to_string(),
-            output.cell(&lease.at),
+            output.key(&lease.at),
             seconds(lease.ttl_ms),
             seconds(lease.left_ms),
             lease.key_count.to_string(),

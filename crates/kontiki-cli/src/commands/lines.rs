@@ -1,29 +1,25 @@
-//! Reads the input of an import as lines of bounded length. Each line carries its end offset and a hash of the input up to that
-//! offset, which become the checkpoint once the line's put is acknowledged.
+//! Reads the rows of an import. Each carries its end offset and a hash of the input up to that offset, which become the checkpoint
+//! once the row's put is acknowledged.
 
 use std::io::{self, Read};
 use std::path::Path;
 
 use bytes::Bytes;
 use kontiki_backup::shared::SavedRow;
-use serde_json::{Map, Value};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _};
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
-use super::conversion::{self, Foreign};
+use super::objects::Objects;
+use super::row_formats;
+use crate::args::low::Foreign;
 use crate::checkpoint::{Checkpoint, Fingerprint};
-use crate::encoding::{Encoding, take_field};
+use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::text::{as_utf8, without_mark};
+use crate::text::as_utf8;
 
-/// The maximum length of a line: the largest key and value with every byte escaped in JSON (six characters each), plus room
-/// for the other fields.
-const LINE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The size of the read buffer for files and pipes.
 const BUFFER_BYTES: usize = 256 * 1024;
-/// How much of the input's start is kept, to recognise the dump of another program.
-const HEAD_BYTES: usize = 32 * 1024;
 
 /// A row of the input, with the input position after it.
 #[derive(Debug)]
@@ -41,17 +37,13 @@ pub struct InputRow {
 /// The input.
 pub struct Lines {
     name: String,
-    /// The file as it was typed, unless the input is standard input.
-    file: Option<String>,
+    /// The program that has written the input, unless it has Kontiki's own format.
+    from: Option<Foreign>,
     /// The encoding of the fields `key` and `value`.
     encoding: Encoding,
-    /// The first bytes of the input.
-    head: Vec<u8>,
     reader: Box<dyn AsyncBufRead + Send + Unpin>,
-    /// Whether the first bytes have been read.
-    begun: bool,
-    /// The partly read line. Keeping it here makes `next` cancel-safe.
-    partial: Vec<u8>,
+    /// Holds the partly read row, which makes `next` cancel-safe.
+    objects: Objects,
     place: Checkpoint,
     fingerprint: Fingerprint,
     /// The total size, if the input is a file.
@@ -71,49 +63,37 @@ impl Lines {
             return Err(Failure::bad_file(format!("{} is a folder; give a file of JSON lines", path.display())));
         }
         let size = metadata.is_file().then_some(metadata.len());
-        let name = path.display().to_string();
-        Ok(Self { file: Some(name.clone()), ..Self::new(&name, open.into_std().await, size) })
+        Ok(Self::new(&path.display().to_string(), open.into_std().await, size))
     }
 
-    /// Sets the encoding of the fields `key` and `value`. Must be called before anything is read.
-    pub fn encoded_in(mut self, encoding: Encoding) -> Self {
-        // The same lines are other rows in another encoding, so they must not match a checkpoint.
-        if encoding != Encoding::Text {
-            self.fingerprint.add(encoding.name().as_bytes());
+    /// Sets the format, and the encoding of the fields `key` and `value` in Kontiki's own. Must be called before anything is read.
+    pub fn in_format(mut self, from: Option<Foreign>, encoding: Encoding) -> Self {
+        // The same lines are other rows in another format or encoding, so they must not match a checkpoint.
+        match from {
+            Some(Foreign::Etcd) => self.fingerprint.add(b"etcd"),
+            Some(Foreign::Consul) => self.fingerprint.add(b"consul"),
+            None if encoding != Encoding::Text => self.fingerprint.add(encoding.name().as_bytes()),
+            None => {}
         }
-        Self { encoding, ..self }
+        Self { from, encoding, objects: Objects::new(from == Some(Foreign::Etcd)), ..self }
     }
 
     fn new(name: &str, input: impl Read + Send + 'static, size_bytes: Option<u64>) -> Self {
         let fingerprint = Fingerprint::default();
         Self {
             name: name.to_owned(),
-            file: None,
+            from: None,
             encoding: Encoding::Text,
-            head: Vec::new(),
             reader: Box::new(read_in_background(input)),
-            begun: false,
-            partial: Vec::new(),
+            objects: Objects::default(),
             place: Checkpoint::start(),
             fingerprint,
             size_bytes,
         }
     }
 
-    /// Keeps the first bytes. Cancel-safe.
-    async fn begin(&mut self) -> Result<(), Failure> {
-        if self.begun {
-            return Ok(());
-        }
-        let start = self.reader.fill_buf().await.map_err(|error| Failure::file(format!("reading {}", self.name), &error))?;
-        self.head = start[..start.len().min(HEAD_BYTES)].to_vec();
-        self.begun = true;
-        Ok(())
-    }
-
     /// Skips the input up to a checkpoint, and verifies that it matches the checkpoint's fingerprint.
     pub async fn skip_to(&mut self, checkpoint: &Checkpoint) -> Result<(), Failure> {
-        self.begin().await?;
         let mut left = checkpoint.offset_bytes;
         while left > 0 {
             let buffer = self.reader.fill_buf().await.map_err(|error| Failure::file(format!("reading {}", self.name), &error))?;
@@ -121,6 +101,8 @@ impl Lines {
             if take == 0 {
                 break;
             }
+            // The rest may begin inside an array. Mistakes can be ignored, because the fingerprint reveals another input.
+            buffer[..take].iter().for_each(|byte| drop(self.objects.push(*byte)));
             self.fingerprint.add(&buffer[..take]);
             self.reader.consume(take);
             left -= take as u64;
@@ -128,7 +110,7 @@ impl Lines {
         if left > 0 || (checkpoint.offset_bytes > 0 && self.fingerprint.0 != checkpoint.fingerprint) {
             return Err(Failure::bad_file(format!(
                 "the checkpoint belongs to another input: the first {} bytes of {} are not those that were imported, or \
-                 had another --encoding; use --restart to import it from the start",
+                 had another --encoding or --from; use --restart to import it from the start",
                 checkpoint.offset_bytes, self.name
             )));
         }
@@ -136,53 +118,52 @@ impl Lines {
         Ok(())
     }
 
-    /// Returns the next row, or `None` at the end. Skips blank lines. Cancel-safe.
+    /// Returns the next row, or `None` at the end. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<InputRow>, Failure> {
-        self.begin().await?;
-        loop {
-            let room = LINE_BYTES_MAX + 1 - self.partial.len() as u64;
-            let read = (&mut self.reader).take(room).read_until(b'\n', &mut self.partial).await;
-            read.map_err(|error| Failure::file(format!("reading {}", self.name), &error))?;
-            if self.partial.is_empty() {
-                return Ok(None);
-            }
+        while self.read_object().await? {
+            let parsed =
+                row_formats::parse(self.objects.text(), self.from, self.encoding).map_err(|reason| self.wrong(&reason))?;
+            let Some(SavedRow { key, value, ttl_ms, .. }) = parsed else { continue };
 
-            let number = self.place.lines + 1;
-            if self.partial.len() as u64 > LINE_BYTES_MAX {
-                return Err(self.wrong(number, &self.partial, &format!("it is longer than {LINE_BYTES_MAX} bytes")));
-            }
-
-            let line = std::mem::take(&mut self.partial);
-            self.fingerprint.add(&line);
-            self.place.offset_bytes += line.len() as u64;
-            self.place.lines = number;
-            self.place.fingerprint = self.fingerprint.0;
-
-            let text = without_mark(&line).trim_ascii();
-            if text.is_empty() {
-                continue;
-            }
-
-            let SavedRow { key, value, ttl_ms, .. } =
-                parse(text, self.encoding).map_err(|reason| self.wrong(number, text, &reason))?;
             self.place.rows += 1;
+            self.place.lines = self.objects.line();
+            self.place.fingerprint = self.fingerprint.0;
             return Ok(Some(InputRow { key, value, ttl_ms, after: self.place }));
+        }
+        Ok(None)
+    }
+
+    /// Reads up to the end of the next object. Returns `false` at the end of the input.
+    async fn read_object(&mut self) -> Result<bool, Failure> {
+        loop {
+            let buffer = self.reader.fill_buf().await.map_err(|error| Failure::file(format!("reading {}", self.name), &error))?;
+            if buffer.is_empty() {
+                return self.objects.finish().map(|()| false).map_err(|reason| self.wrong(&reason));
+            }
+
+            let mut outcome = Ok(false);
+            let last = buffer.iter().position(|byte| {
+                outcome = self.objects.push(*byte);
+                outcome != Ok(false)
+            });
+            let taken = last.map_or(buffer.len(), |last| last + 1);
+            self.fingerprint.add(&buffer[..taken]);
+            self.place.offset_bytes += taken as u64;
+            self.reader.consume(taken);
+
+            if outcome.map_err(|reason| self.wrong(&reason))? {
+                return Ok(true);
+            }
         }
     }
 
-    fn wrong(&self, number: u64, line: &[u8], reason: &str) -> Failure {
-        let name = &self.name;
-        // A later line of a file with rows is no sign of another format.
-        let foreign = Foreign::recognise(line, &self.head).filter(|_| self.place.rows == 0);
-
-        Failure::usage(match foreign {
-            Some(foreign) => {
-                let typed = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-                let command = conversion::command(foreign, self.file.as_deref(), typed.collect());
-                format!("line {number} of {name} is not a row, because the input {}; import it with `{command}`", foreign.what())
-            }
-            None => format!("line {number} of {name} is not a row: {reason}; a row looks like {{\"key\":\"a\",\"value\":\"b\"}}"),
-        })
+    fn wrong(&self, reason: &str) -> Failure {
+        let advice = match (self.from, self.place.rows) {
+            (Some(_), _) => "check that --from names the program that has written it",
+            (None, 0) => r#"a row looks like {"key":"a","value":"b"}, and only the JSON of etcdctl or Consul needs --from"#,
+            (None, _) => r#"a row looks like {"key":"a","value":"b"}"#,
+        };
+        Failure::usage(format!("line {} of {} is not a row: {reason}; {advice}", self.objects.line(), self.name))
     }
 }
 
@@ -204,35 +185,6 @@ fn read_in_background(input: impl Read + Send + 'static) -> impl AsyncBufRead + 
         }
     });
     StreamReader::new(futures::stream::poll_fn(move |context| received.poll_recv(context)))
-}
-
-/// Parses a row: a key, a value and an optional TTL. The only other field allowed is the version that `export` adds.
-fn parse(line: &[u8], encoding: Encoding) -> Result<SavedRow, String> {
-    let mut object: Map<String, Value> = serde_json::from_slice(line).map_err(|error| {
-        if let Err(error) = std::str::from_utf8(line) {
-            return format!("it is not UTF-8 text (at byte {}); save the file as UTF-8", error.valid_up_to() + 1);
-        }
-        let why = error.to_string().replace(" at line 1 column ", " at byte ");
-        format!("it does not parse as a JSON object ({why})")
-    })?;
-    let key = take_field(&mut object, "key", encoding)?;
-    if key.is_empty() {
-        return Err("its key is empty".to_owned());
-    }
-
-    let value = take_field(&mut object, "value", encoding)?;
-    object.remove("version");
-
-    let ttl_ms = object.remove("ttl_ms").filter(|given| !given.is_null()).map(|given| {
-        let least = kontiki::limits::TTL_MS_MIN;
-        let most = kontiki::limits::TTL_MS_MAX;
-        let ttl_ms = given.as_u64().filter(|ttl_ms| (least..=most).contains(ttl_ms));
-        ttl_ms.ok_or_else(|| format!("its `ttl_ms` is not a whole number from {least} to {most}"))
-    });
-    match object.keys().next() {
-        Some(unknown) => Err(format!("`{unknown}` is not a known field")),
-        None => Ok(SavedRow::new(key, value, ttl_ms.transpose()?)),
-    }
 }
 
 #[cfg(test)]
@@ -286,13 +238,15 @@ mod tests {
 
     #[tokio::test]
     async fn going_on_from_any_row_gives_the_rest() {
-        let whole = all(lines(TEXT)).await;
-        for (at, line) in whole.iter().enumerate() {
-            let mut rest = lines(TEXT);
-            rest.skip_to(&line.after).await.expect("the same input");
-            let rest = all(rest).await;
-            assert_eq!(rest.len(), whole.len() - at - 1);
-            assert_eq!(rest.last().map_or(line.after, |line| line.after), whole[whole.len() - 1].after);
+        for text in [TEXT, "[{\"key\":\"}\",\"value\":\"1\"},\n {\n\"key\":\"b\",\"value\":\"2\"}\n]\n"] {
+            let whole = all(lines(text)).await;
+            for (at, line) in whole.iter().enumerate() {
+                let mut rest = lines(text);
+                rest.skip_to(&line.after).await.expect("the same input");
+                let rest = all(rest).await;
+                assert_eq!(rest.len(), whole.len() - at - 1);
+                assert_eq!(rest.last().map_or(line.after, |line| line.after), whole[whole.len() - 1].after);
+            }
         }
     }
 
@@ -312,10 +266,10 @@ mod tests {
     #[tokio::test]
     async fn the_encoding_applies_to_fields_that_name_none_and_to_the_checkpoint() {
         let text = "{\"key\":\"6b\",\"value_base64\":\"aGk=\"}\n";
-        let row = all(lines(text).encoded_in(Encoding::Hex)).await.remove(0);
+        let row = all(lines(text).in_format(None, Encoding::Hex)).await.remove(0);
         assert_eq!((row.key.as_ref(), row.value.as_ref()), (b"k".as_slice(), b"hi".as_slice()));
 
-        lines(text).encoded_in(Encoding::Hex).skip_to(&row.after).await.expect("the same encoding");
+        lines(text).in_format(None, Encoding::Hex).skip_to(&row.after).await.expect("the same encoding");
         let error = lines(text).skip_to(&row.after).await.expect_err("another encoding");
         assert!(error.message.contains("another --encoding"), "{error}");
     }
@@ -323,10 +277,12 @@ mod tests {
     #[tokio::test]
     async fn mistakes_name_the_line() {
         for (text, word) in [
-            ("\n{\"key\":\"a\"", "line 2 of rows.jsonl is not a row: it does not parse"),
-            ("[1]", "is a JSON array"),
-            ("{\n", "on several lines"),
-            ("key,value\n", "expected value at byte 1"),
+            ("\n{\"key\":\"a\"", "line 2 of rows.jsonl is not a row: the input ends before"),
+            ("{\"key\":}", "does not parse as a JSON object (expected value at byte 8)"),
+            ("[{\"key\":\"a\",\"value\":\"true\",\"flags\":0}]", "`flags` is not a known field"),
+            ("{\"table\":\"t\",\"key\":\"a\",\"value\":\"b\"}", "its key is decoded"),
+            ("[1]", "has `1` where"),
+            ("key,value\n", "has `k` where"),
             ("{\"key\":\"\u{1}\",\"value\":\"\"}", "control character"),
             ("{\"key\":\"a\"}", "no `value`"),
             ("{\"key\":\"\",\"value\":\"\"}", "key is empty"),
@@ -348,7 +304,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_endless_line_is_refused_before_it_fills_memory() {
-        let mut lines = Lines::new("endless", io::repeat(b'x'), None);
+        let mut lines = Lines::new("endless", Read::chain(&b"{"[..], io::repeat(b'x')), None);
         let error = lines.next().await.expect_err("too long");
         assert!(error.message.contains("longer than 8388608 bytes"), "{error}");
     }

@@ -57,8 +57,12 @@ pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, 
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_name(c"lock-supervisor");
     let mut signals = Signals::listen_until_exit();
-    let lock = Lock::new(client, &name).ttl(asked.ttl).delay(asked.kill_after.saturating_add(KILL_TAKES));
-    let name = output.cell(&name);
+    // The user knows the process id of the relay, and not that of this process.
+    let own_label =
+        String::from_utf8_lossy(&client.process_label()).replace(&format!("[{}]", Pid::this()), &format!("[{relay}]"));
+    let lock = Lock::new(client, &name).label(asked.label.clone().unwrap_or(own_label));
+    let lock = lock.ttl(asked.ttl).delay(asked.kill_after.saturating_add(KILL_TAKES));
+    let name = output.key(&name);
     let acquired = tokio::select! {
         biased;
         () = interrupted(&mut signals, relay) => None,

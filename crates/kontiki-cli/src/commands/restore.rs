@@ -1,15 +1,14 @@
-//! `restore`: creates a new single-node cluster, or one new namespace in a running cluster, from a full backup or a chain
-//! of backups.
+//! `restore`: creates a new single-node cluster from a backup, or brings a namespace or a prefix back into a running cluster.
 
 use std::path::Path;
 
 use kontiki::Client;
-use kontiki_backup::{DirectoryRestore, NamespaceRestore, RestoredDirectory, RestoredNamespace, Summary};
+use kontiki_backup::{DirectoryRestore, NamespaceRestore, RestoredDirectory, RestoredNamespace, RestoredPrefix, Summary};
 use serde_json::{Value, json};
 
 use super::backup::{note, shown_in, time};
 use super::import::bar;
-use crate::args::{Restore, RestoreInto};
+use crate::args::{Restore, RestoreInto, RestorePrefix};
 use crate::output::{self, Output, Stop};
 use crate::settings::InitialPartitioning;
 use crate::signals::Signals;
@@ -101,6 +100,32 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
         || {
             let version = output::version(version);
             let result = json!({ "rows": rows, "version": version, "from_namespace": source, "namespace": name, "replaced": replaced, "unconfirmed": unconfirmed });
+            naming(asked.is_chosen.then_some(&backup), result)
+        },
+    )
+}
+
+/// Restores the keys under a prefix into a running cluster.
+pub async fn prefix(client: &Client, namespace: &str, output: Output, asked: RestorePrefix) -> Result<(), Stop> {
+    let bar = bar(None);
+    let mut restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_prefix(client, namespace, asked.prefix.clone());
+    if asked.replace {
+        restore = restore.replace();
+    }
+
+    let signalled = async {
+        Signals::listen().next().await;
+    };
+    let restored = restore.cancel_on(signalled).run().await;
+    bar.finish_and_clear();
+
+    let RestoredPrefix { backup, rows, deleted, .. } = restored?;
+    let version = backup.version;
+    let keys = if rows == 1 { "key" } else { "keys" };
+    output.confirm(
+        || format!("restored {rows} {keys} under `{}` as of version {version}, and deleted {deleted}", output.key(&asked.prefix)),
+        || {
+            let result = json!({ "rows": rows, "deleted": deleted, "version": output::version(version), "namespace": namespace });
             naming(asked.is_chosen.then_some(&backup), result)
         },
     )

@@ -38,7 +38,7 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
             txn.locks.to_string(),
             age,
             decider,
-            output.cell(&txn.anchor),
+            output.key(&txn.anchor),
         ]
     });
 

@@ -83,7 +83,7 @@ async fn grants(client: &Client, namespace: Option<&str>, args: &GrantArgs, enco
         Right::Read | Right::Write if !args.all_namespaces => right.on_namespace(NamespaceId::DEFAULT),
         _ => right.everywhere(),
     };
-    let prefixes: Vec<_> = args.prefix.iter().map(|prefix| encoding.decode("prefix", prefix)).collect::<Result<_, _>>()?;
+    let prefixes: Vec<_> = args.prefix.iter().map(|prefix| encoding.decode_key("prefix", prefix)).collect::<Result<_, _>>()?;
     let mut grants = Vec::new();
     for right in args.rights.iter().flat_map(|rights| &rights.0) {
         grants.extend(prefixes.iter().map(|prefix| right.on_prefix(prefix)));

@@ -75,7 +75,7 @@ impl Printer {
     }
 
     fn line(&self, event: &Event) -> String {
-        let head = format!("{}  {:7}  {}", event.version, kind(event), self.output.encoding.show(&event.key));
+        let head = format!("{}  {:7}  {}", event.version, kind(event), self.output.key(&event.key));
         match &event.value {
             Some(value) if !self.keys_only && !value.is_empty() => format!("{head}  {}", self.output.cell(value)),
             _ => head,

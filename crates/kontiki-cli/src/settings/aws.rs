@@ -79,7 +79,9 @@ impl Settings<'_> {
     fn basic(&self, endpoint: Option<String>) -> Result<S3, Failure> {
         let mut s3 = self.get(REGION).into_iter().fold(self.credentials()?, S3::region);
         if let Some(path) = self.get(&["AWS_CA_BUNDLE", "ca_bundle"]) {
-            s3 = s3.authorities(std::fs::read(path).map_err(|error| Failure::file("reading the file of AWS_CA_BUNDLE", &error))?);
+            s3 = s3.authorities(
+                crate::paths::read_small(path).map_err(|error| Failure::file("reading the file of AWS_CA_BUNDLE", &error))?,
+            );
         }
         let either_case = |name: &str| (self.variable)(name).or_else(|| (self.variable)(&name.to_uppercase()));
         let is_plain = endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));

@@ -13,7 +13,7 @@ use crate::text;
 /// Reads a settings file.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
     let shown = path.display();
-    let bytes = std::fs::read(path).map_err(|error| Failure::file(format!("reading the settings {shown}"), &error))?;
+    let bytes = crate::paths::read_small(path).map_err(|error| Failure::file(format!("reading the settings {shown}"), &error))?;
     let text = text::decode(&bytes).map_err(|why| Failure::config(format!("the settings {shown} cannot be read: {why}")))?;
     toml::from_str(&text).map_err(|error| {
         let error = error.to_string();

@@ -1,4 +1,4 @@
-//! Tests importing files as other systems save them, the commands that convert their dumps, and imports for which no checkpoint
+//! Tests importing files as other systems save them, the dumps of other programs, and imports for which no checkpoint
 //! can be stored.
 
 use std::process::Stdio;
@@ -8,7 +8,6 @@ use nix::unistd::mkfifo;
 use serde_json::json;
 
 use crate::Server;
-use crate::shell::Shell;
 
 const ROWS: &str = "{\"key\":\"a\",\"value\":\"å\"}\n{\"key\":\"b\",\"value\":\"2\"}";
 
@@ -62,12 +61,7 @@ async fn an_import_goes_on_where_no_checkpoint_can_be_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_printed_command_imports_the_dump_of_another_program() {
-    if std::process::Command::new("jq").arg("--version").output().is_err() {
-        assert!(std::env::var("CI").as_deref() != Ok("true"), "jq is not installed");
-        eprintln!("SKIPPED: jq is not installed");
-        return;
-    }
+async fn a_dump_is_decoded_only_if_its_program_is_named() {
     let server = Server::start(&[], &[], Stdio::inherit()).await;
     server.ok(&["namespace", "create", "app"]).await;
     let folder = tempfile::tempdir().expect("a folder");
@@ -82,25 +76,25 @@ async fn the_printed_command_imports_the_dump_of_another_program() {
     let consul = json!([{ "key": "db", "flags": 0, "value": "aG9zdA==" }, { "key": "dir/", "flags": 0, "value": "" }]);
     let consul_api = json!([{ "Key": "db", "Flags": 0, "Value": "aG9zdA==" }, { "Key": "dir/", "Flags": 0, "Value": null }]);
     let own = json!([{ "key": "db", "value": "host" }, { "key": "dir/", "value": "" }]);
-    for dump in [
-        format!("{etcdctl}"),
-        format!("{etcdctl:#}"),
-        format!("{}\n{}\n{}", etcd[0], etcd[1], etcd[2]),
-        format!("{consul:#}"),
-        format!("{}\n{}", consul[0], consul[1]),
-        format!("{consul_api}"),
-        format!("{own:#}"),
-        format!("{:#}\n{:#}", own[0], own[1]),
+    for (from, dump) in [
+        (Some("etcd"), format!("{etcdctl}")),
+        (Some("etcd"), format!("{etcdctl:#}")),
+        (Some("etcd"), format!("{}\n{}\n{}", etcd[0], etcd[1], etcd[2])),
+        (Some("consul"), format!("{consul:#}")),
+        (Some("consul"), format!("{consul_api}")),
+        (None, format!("{own:#}")),
     ] {
         std::fs::write(&path, &dump).expect("written");
-        let (code, _, err) = server.run(&["import", &path, "-n", "app"]).await;
-        assert_eq!(code, Some(2), "{dump}: {err}");
+        let mut import = vec!["import", &path, "-n", "app"];
+        if let Some(from) = from {
+            let (code, _, err) = server.run(&import).await;
+            assert!(code == Some(2) && err.contains("needs --from"), "{dump}: {err}");
+            import.extend(["--from", from]);
+        }
 
-        let mut shell = Shell::start(&server.addr, err.split('`').nth(1).expect("a command"));
-        shell.until("imported 2 rows").await;
-        assert!(shell.end().await.success(), "{err}");
-        assert_eq!(server.ok(&["get", "db", "-n", "app"]).await, "host\n", "{err}");
-        assert_eq!(server.ok(&["get", "dir/", "-n", "app"]).await, "\n", "{err}");
+        assert!(server.ok(&import).await.starts_with("imported 2 rows"), "{dump}");
+        assert_eq!(server.ok(&["get", "db", "-n", "app"]).await, "host\n", "{dump}");
+        assert_eq!(server.ok(&["get", "dir/", "-n", "app"]).await, "\n", "{dump}");
         server.ok(&["delete", "--all", "-n", "app"]).await;
     }
     assert!(server.stop().await.success());

@@ -16,6 +16,7 @@ mod namespaces;
 mod outputs;
 mod page;
 mod partitions;
+mod recipes;
 mod reference;
 mod shell;
 mod signals;

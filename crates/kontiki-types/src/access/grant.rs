@@ -99,11 +99,7 @@ impl Grant {
     pub fn described(&self, table: &Namespaces) -> String {
         let Some((id, prefix)) = &self.scope else { return self.right.to_string() };
         // The prefix is not truncated, because two long prefixes must be distinguishable in the audit log.
-        let keys = match std::str::from_utf8(prefix) {
-            Ok("") => String::new(),
-            Ok(text) => format!(" on `{}`", text.escape_debug()),
-            Err(_) => format!(" on `{}`", prefix.escape_ascii()),
-        };
+        let keys = if prefix.is_empty() { String::new() } else { format!(" on `{}`", key::escape(prefix)) };
         match table.get(*id) {
             _ if self.named_namespace().is_none() => format!("{}{keys}", self.right),
             Some(namespace) => format!("{}{keys} in {}", self.right, namespace.name),

@@ -33,7 +33,7 @@ impl Profile {
             };
 
             let what = if given.is_some() { format!("the file of {setting}") } else { path.display().to_string() };
-            match std::fs::read(&path) {
+            match crate::paths::read_small(&path) {
                 Ok(bytes) => {
                     texts.push(text::decode(&bytes).map_err(|why| Failure::config(format!("{what} cannot be read: {why}")))?)
                 }

@@ -1,0 +1,232 @@
+//! `table`: lists tables, and reads their rows with decoded keys. It writes nothing.
+
+use std::path::{Path, PathBuf};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kontiki::{Client, Error, key};
+use kontiki_recipes::inspect::{IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, format_tuple};
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use super::export::Sink;
+use super::names::Names;
+use crate::args::recipes::{RowArgs, TableCommand, Tuple};
+use crate::args::{OutputFormat, Target};
+use crate::encoding::Encoding;
+use crate::failure::Failure;
+use crate::log::say;
+use crate::output::{self, Listing, Output, Stop};
+use crate::signals::Signals;
+use crate::text::for_shell;
+use crate::values::show_rows;
+
+/// `show` counts no more rows than this, so that it answers at once.
+const COUNTED_ROWS_MAX: u64 = 100_000;
+const READS_AT_ONCE: usize = 32;
+
+/// Runs a `table` subcommand.
+pub async fn run(client: &Client, output: Output, command: TableCommand) -> Result<(), Stop> {
+    let output = Output { encoding: Encoding::Text, ..output };
+    match command {
+        TableCommand::List { prefix } => list(client, output, &prefix.unwrap_or_default()).await,
+        TableCommand::Show { table } => show(&TableView::new(client, &table)?, output).await,
+        TableCommand::Scan { rows, limit } => {
+            let (table, selection) = select(client, rows)?;
+            if scan(&table, output, selection, limit).await? == 0 {
+                check_exists(&table).await?;
+            }
+            Ok(())
+        }
+        TableCommand::Get { table, key: Tuple(key), index } => get(&TableView::new(client, &table)?, output, key, index).await,
+        TableCommand::Export { rows, file } => {
+            let (table, selection) = select(client, rows)?;
+            export(&table, output, selection, file).await
+        }
+    }
+}
+
+fn select(client: &Client, rows: RowArgs) -> Result<(TableView, RowSelection), Error> {
+    let RowArgs { table, index, prefix, after, reverse } = rows;
+    let prefix = prefix.map(|prefix| prefix.0).unwrap_or_default();
+    let selection = RowSelection { index, prefix, after: after.map(|after| after.0), reverse, expected_rows: None };
+    Ok((TableView::new(client, &table)?, selection))
+}
+
+fn name_of(table: &TableView) -> String {
+    key::escape(table.name().as_bytes())
+}
+
+async fn check_exists(table: &TableView) -> Result<(), Stop> {
+    if table.count(1).await? > 0 || table.schema().await?.is_some() {
+        return Ok(());
+    }
+    Err(Failure::not_found(format!("there is no table `{}`; see `kontiki table list`", name_of(table))).into())
+}
+
+async fn list(client: &Client, output: Output, prefix: &[u8]) -> Result<(), Stop> {
+    let mut listing = Listing::new(output, &["TABLE", "VERSION", "INDEXES"]);
+    let mut names = Names::new(client, output, Kind::Table, prefix);
+    while let Some(names) = names.next().await? {
+        let reads = stream::iter(names).map(async |name| {
+            let table = TableView::new(client, &String::from_utf8_lossy(&name))?;
+            let schema = table.schema().await;
+            Ok::<_, Error>((table, schema))
+        });
+
+        let mut reads = std::pin::pin!(reads.buffered(READS_AT_ONCE));
+        while let Some((table, schema)) = listing.checked(reads.next().await)? {
+            // One record that cannot be read must not hide the other tables.
+            let cells = || match &schema {
+                Ok(None) => vec![name_of(&table), "plain".to_owned()],
+                Ok(Some(schema)) => vec![name_of(&table), schema.version.to_string(), show_indexes(schema)],
+                Err(error) => vec![name_of(&table), "?".to_owned(), error.to_string()],
+            };
+            listing.push(cells, || match &schema {
+                Ok(schema) => described(&table, schema.as_ref()),
+                Err(error) => json!({ "table": table.name(), "error": error.to_string() }),
+            })?;
+        }
+    }
+    listing.finish("there is no table")
+}
+
+fn show_indexes(schema: &TableSchema) -> String {
+    let show = |index: &IndexInfo| {
+        let name = key::escape(index.name.as_bytes());
+        match (index.is_unique, index.is_finished) {
+            (false, true) => name,
+            (true, true) => format!("{name} (unique)"),
+            (false, false) => format!("{name} (unfinished)"),
+            (true, false) => format!("{name} (unique, unfinished)"),
+        }
+    };
+    schema.indexes.iter().map(show).collect::<Vec<_>>().join(", ")
+}
+
+fn described(table: &TableView, schema: Option<&TableSchema>) -> Value {
+    let index = |index: &IndexInfo| json!({ "name": index.name, "unique": index.is_unique, "finished": index.is_finished });
+    json!({
+        "table": table.name(),
+        "version": schema.map(|schema| schema.version),
+        "min_version": schema.map(|schema| schema.min_version),
+        "indexes": schema.into_iter().flat_map(|schema| &schema.indexes).map(index).collect::<Value>(),
+    })
+}
+
+async fn show(table: &TableView, output: Output) -> Result<(), Stop> {
+    check_exists(table).await?;
+    let (schema, is_upgrading, count) =
+        tokio::try_join!(table.schema(), table.is_upgrading(), table.count(COUNTED_ROWS_MAX + 1))?;
+    let is_partial = count > COUNTED_ROWS_MAX;
+    let count = count.min(COUNTED_ROWS_MAX);
+
+    let mut facts = vec![("table", name_of(table)), ("rows", output::at_least(count, is_partial))];
+    match &schema {
+        None => facts.push(("version", "none: the table is plain".to_owned())),
+        Some(schema) => facts.extend([
+            ("version", schema.version.to_string()),
+            ("writers", format!("version {} and higher", schema.min_version.max(1))),
+            ("upgrade", if is_upgrading { "started, and not finished" } else { "none under way" }.to_owned()),
+            ("indexes", if schema.indexes.is_empty() { "none".to_owned() } else { show_indexes(schema) }),
+        ]),
+    }
+
+    let mut object = described(table, schema.as_ref());
+    object["upgrading"] = is_upgrading.into();
+    object["rows"] = count.into();
+    object["partial"] = is_partial.into();
+    output.print(|| output::facts(facts), || object)
+}
+
+/// Prints up to `limit` rows, or all for 0, and returns their number.
+async fn scan(table: &TableView, output: Output, selection: RowSelection, limit: u64) -> Result<u64, Stop> {
+    let header: &[&str] = if selection.index.is_some() { &["INDEXED", "KEY", "VALUE"] } else { &["KEY", "VALUE"] };
+    let mut listing = Listing::new(output, header);
+    let expected_rows = u32::try_from(limit).ok().filter(|limit| *limit > 0);
+    let mut rows = table.rows(RowSelection { expected_rows, ..selection }).await?;
+
+    while let Some(row) = listing.checked(rows.next().await)? {
+        let tuples = row.indexed.iter().chain([&row.key]).map(|tuple| format_tuple(tuple));
+        listing.push(|| tuples.chain([output.cell(&row.stored.value)]).collect(), || row_json(table, &row))?;
+
+        if listing.count == limit {
+            listing.flush()?;
+            if output.format == OutputFormat::Table && rows.try_next().await?.is_some() {
+                say(&format!("kontiki: for further rows, add --after={}", for_shell(&format_tuple(&row.position))));
+            }
+            break;
+        }
+    }
+    Ok(listing.count)
+}
+
+/// Formats a row as one line of JSON. The key and the value are inserted as text, because parsing them would round large numbers.
+/// The field `table` also keeps `import` from taking the line for a raw key and value.
+fn row_json(table: &TableView, row: &TableRow) -> String {
+    let stored = &row.stored.value;
+    let value = match str::from_utf8(stored).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok()) {
+        // In JSON, a line break can only stand between tokens.
+        Some(text) => format!(r#""value":{}"#, text.replace(['\n', '\r'], "")),
+        None => format!(r#""value_base64":"{}""#, Encoding::Base64.show(stored)),
+    };
+    let indexed = row.indexed.as_ref().map(|value| format!(r#""indexed":{},"#, format_tuple(value))).unwrap_or_default();
+
+    let name = Value::from(table.name());
+    let key = format_tuple(&row.key);
+    format!(r#"{{"table":{name},{indexed}"key":{key},{value},"version":"{}"}}"#, row.stored.version)
+}
+
+async fn get(table: &TableView, output: Output, key: Vec<u8>, index: Option<String>) -> Result<(), Stop> {
+    let shown = format_tuple(&key);
+    if index.is_some() {
+        if scan(table, output, RowSelection { index: index.clone(), prefix: key, ..RowSelection::default() }, 0).await? > 0 {
+            return Ok(());
+        }
+    } else if let Some(row) = table.get(&key).await? {
+        return match (output.format, str::from_utf8(&row.stored.value)) {
+            (OutputFormat::Json, _) => output::line(&row_json(table, &row)),
+            (OutputFormat::Table, Ok(text)) => output::value(text),
+            (OutputFormat::Table, Err(_)) => Err(Failure::usage("the row's value is not UTF-8 text; add --output json").into()),
+        };
+    }
+
+    // The usual mistake is a key of another type, such as 7 for "7".
+    check_exists(table).await?;
+    let what = if index.is_some() { "indexed value" } else { "key" };
+    let first = table.rows(RowSelection { index, expected_rows: Some(1), ..RowSelection::default() }).await?.try_next().await?;
+    let example = first.map(|row| format!("; the first {what} is {}", format_tuple(&row.indexed.unwrap_or(row.key))));
+    let message = format!("the table `{}` has no row with the {what} {shown}{}", name_of(table), example.unwrap_or_default());
+    Err(Failure::not_found(message).into())
+}
+
+async fn export(table: &TableView, output: Output, selection: RowSelection, file: Option<PathBuf>) -> Result<(), Stop> {
+    check_exists(table).await?;
+    let mut rows = table.rows(selection).await?;
+    let file = file.filter(|file| file != Path::new("-"));
+    if let Some(file) = file.as_ref().filter(|file| file.exists()) {
+        return Err(Failure::bad_file(format!("{} already exists; remove it, or give another name", file.display())).into());
+    }
+    let mut sink = Sink::open(&file.clone().map_or(Target::Stdout, Target::New)).await?;
+
+    let mut signals = Signals::listen_with_deadline();
+    let ended = loop {
+        tokio::select! {
+            biased;
+            _ = signals.next() => break Err(Failure::interrupted("interrupted")),
+            row = rows.next() => match row {
+                Some(Ok(row)) => sink.write_line(&row_json(table, &row)).await?,
+                Some(Err(error)) => break Err(Failure::from(error)),
+                None => break Ok(()),
+            },
+        }
+    };
+    sink.flush().await?;
+    ended.map_err(|failure| failure.with_advice(format!("the export is incomplete, with {}", show_rows(sink.rows))))?;
+
+    let summary = format!("exported {}", show_rows(sink.rows));
+    if file.is_none() {
+        say(&format!("kontiki: {summary}"));
+        return Ok(());
+    }
+    output.confirm(|| summary.clone(), || json!({ "rows": sink.rows }))
+}
