@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use kontiki::access::Right;
-use kontiki::{Client, Level, Node, NodeOptions};
+use kontiki::{Client, Level, Node};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::{program, progress};
 
@@ -33,7 +33,7 @@ async fn revoke(server: &mut Server, level_max: Level) {
     server.stop().await;
     let data_dir = server.data().to_owned();
     let listen = server.addr().to_owned();
-    let node = Node::start(NodeOptions { data_dir, listen, level_max, ..NodeOptions::default() }).await.expect("it opens");
+    let node = Node::builder(data_dir).listen(listen).level_max(level_max).start().await.expect("it opens");
     node.ready(DEADLINE).await.expect("ready");
     node.revoke_node_keys(&left::revoked()).await.expect("revoked");
     node.stop().await;

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use kontiki::access::Right;
 use kontiki_client::{Dial, Io, TcpDial};
 use kontiki_server::env::Env;
-use kontiki_server::{LogOptions, Node, NodeOptions};
+use kontiki_server::{LogOptions, Node};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::DEADLINE;
 use kontiki_tests::program;
@@ -39,8 +39,8 @@ async fn start(data: PathBuf, node: u64, listen: String, moved: &Moved, made_ms:
     let env = Env { dial: Arc::new(moved.clone()), wall_ms: Arc::new(move || made_ms), ..Env::production() };
     // Startup reads the newest Raft log segment to its end, so small segments make the next start faster.
     let log = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    let options = NodeOptions { data_dir: data, node_id: NodeId(node), listen, log, ..NodeOptions::default() };
-    Node::start_in(env, options).await.expect("it opens")
+    let options = Node::builder(data).node_id(NodeId(node)).listen(listen).log(log);
+    options.start_in(env).await.expect("it opens")
 }
 
 async fn reaches_the_newest_level(nodes: &[Node]) {

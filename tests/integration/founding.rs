@@ -178,13 +178,11 @@ fn a_cluster_with_an_older_first_member_keeps_the_id_that_older_programs_derive(
         // The builder creates the nodes' options in order but sets their ids afterwards, so identify the node by counting the
         // calls of this closure.
         let made = std::cell::Cell::new(0);
-        let limit = move |options: &mut kontiki::NodeOptions| {
+        let limit = move |node: kontiki::NodeBuilder| {
             made.set(made.get() + 1);
-            if made.get() == older {
-                options.level_max = Level::PINNED;
-            }
+            if made.get() == older { node.level_max(Level::PINNED) } else { node }
         };
-        Cluster::builder().seed(older).nodes(nodes).options(limit).run(|cluster| async move {
+        Cluster::builder().seed(older).nodes(nodes).configure(limit).run(|cluster| async move {
             cluster.client().await?.put("k", "v").await?;
             let members: Vec<_> = cluster.nodes().into_iter().zip(cluster.addresses()).collect();
             let name = cluster.status(1)?.ok_or("it runs")?.cluster_name;

@@ -433,7 +433,7 @@ fn a_cluster_that_was_created_without_any_volume_is_listed_once_one_is_mounted()
 
 #[test]
 fn a_reverted_majority_whose_start_counts_have_overtaken_is_not_followed() {
-    Cluster::builder().seed(6).nodes(4).options(|options| options.balance = false).run(|cluster| async move {
+    Cluster::builder().seed(6).nodes(4).configure(|node| node.balance(false)).run(|cluster| async move {
         let mut operator = Operator::after_two_runs(cluster, 3).await?;
         operator.mount(&[Volume::Snapshot(0), Volume::Snapshot(0), Volume::Own, Volume::Own])?;
         operator.start([1, 2], 40).await?;

@@ -63,10 +63,7 @@ fn the_cluster_goes_from_three_to_one_to_five_replicas_and_keeps_the_factor_over
 
 #[test]
 fn a_lower_factor_keeps_the_replicas_that_work() {
-    let builder = Cluster::builder().nodes(5).seed(2).options(|options| {
-        options.replicas = 5;
-        options.dead_after = Duration::from_secs(5);
-    });
+    let builder = Cluster::builder().nodes(5).seed(2).configure(|node| node.replicas(5).dead_after(Duration::from_secs(5)));
     builder.run(|cluster| async move {
         let client = connect(&cluster).await?;
         cluster.crash(NodeId(1)).await?;
@@ -127,7 +124,7 @@ fn a_pinned_namespace_has_its_own_factor() {
 
 #[test]
 fn nothing_changes_below_the_cluster_level() {
-    Cluster::builder().nodes(1).seed(5).options(|options| options.level_max = Level::REPLICA_CHECKS).run(|cluster| async move {
+    Cluster::builder().nodes(1).seed(5).configure(|node| node.level_max(Level::REPLICA_CHECKS)).run(|cluster| async move {
         let client = cluster.client().await?;
         for refused in [client.set_replicas(5).await, client.readmit("node-1:7601").await] {
             let refused = refused.expect_err("an older program could not follow");

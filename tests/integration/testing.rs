@@ -75,7 +75,7 @@ fn calls_resume_within_three_seconds_when_the_disk_of_a_leader_hangs() {
 
 #[test]
 fn commands_with_entries_of_their_own_do_not_delay_writes_by_a_commit_each() {
-    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(Duration::from_secs(60));
         let version = client.put("key", "before").await?;
         for node in 1..=3 {
@@ -96,7 +96,7 @@ fn commands_with_entries_of_their_own_do_not_delay_writes_by_a_commit_each() {
 
 #[test]
 fn leadership_moves_to_a_slightly_slower_follower_while_many_sessions_open() {
-    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(Duration::from_secs(5));
         client.put("key", "").await?;
         let partition = client.refresh_map().await?.partitions[1].id;
@@ -125,7 +125,7 @@ fn leadership_moves_to_a_slightly_slower_follower_while_many_sessions_open() {
 
 #[test]
 fn a_short_hang_of_all_disks_costs_no_election() {
-    Cluster::builder().seed(3).partitions(4).options(|options| options.balance = false).run(|cluster| async move {
+    Cluster::builder().seed(3).partitions(4).configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?;
         client.put("job", "old").await?;
         let terms = || -> Outcome<Vec<u64>> {
@@ -176,11 +176,10 @@ fn a_live_holder_keeps_its_lease_while_the_disks_of_a_quorum_hang() {
 
 #[test]
 fn the_log_is_trimmed_beside_a_follower_whose_disk_hangs() {
-    let tune = |options: &mut kontiki::NodeOptions| {
-        options.log_retention.entries_per_group = 16;
-        options.balance = false;
+    let tune = |node: kontiki::NodeBuilder| {
+        node.log_retention(kontiki::LogRetention { entries_per_group: 16, ..Default::default() }).balance(false)
     };
-    Cluster::builder().seed(3).options(tune).run(|cluster| async move {
+    Cluster::builder().seed(3).configure(tune).run(|cluster| async move {
         let client = cluster.client().await?;
         client.put("job", "old").await?;
         let leader = cluster.leader_of("job").await?;
@@ -512,7 +511,7 @@ fn what_hangs_panics_elsewhere_or_makes_no_sense_fails_too() {
     assert!(panics.expect_err("a task has panicked").why().contains("in a task of a node"));
     let none = Cluster::builder().nodes(0).check(|_| async { Ok(()) });
     assert!(none.expect_err("no nodes").why().contains("give 1 to 16"));
-    let unfit = Cluster::builder().options(|options| options.dead_after = Duration::ZERO).check(|_| async { Ok(()) });
+    let unfit = Cluster::builder().configure(|node| node.dead_after(Duration::ZERO)).check(|_| async { Ok(()) });
     assert!(unfit.expect_err("options that make no sense").why().contains("cannot start"));
 }
 

@@ -23,10 +23,7 @@ use futures::future::BoxFuture;
 use kontiki::access::{AccessChange, Grant, Mode, Rules};
 use kontiki::namespace::Namespace;
 use kontiki::offline::Partitioning;
-use kontiki::{
-    Client, ClusterId, Error, ErrorKind, Level, Node, NodeOptions, PartitionId, Secret, SecurityOptions, SettingsChange, Version,
-    key,
-};
+use kontiki::{Client, ClusterId, Error, ErrorKind, Level, Node, PartitionId, Secret, SettingsChange, Version, key};
 use kontiki_types::logins::Logins;
 use kontiki_types::replication::Replication;
 use kontiki_types::{CallError, Read, ReadLevel};
@@ -156,18 +153,16 @@ impl<'a> Rebuild<'a> {
         // Passing a secret makes the new cluster require authentication. The data directory stores nothing derived from the
         // secret, so a throwaway one will do.
         let secret = (plan.rules.head.mode == Mode::Closed).then(Secret::generate).transpose()?;
-        let options = NodeOptions {
-            data_dir: place.node(),
-            cluster_name: plan.cluster_name.clone(),
-            security: SecurityOptions { secret, ..SecurityOptions::default() },
-            partitions: plan.partitions,
-            boundaries: plan.boundaries.clone(),
-            replicas: plan.replication.cluster,
-            level_max: plan.level_max.unwrap_or(Level::NEWEST),
-            ..NodeOptions::default()
-        };
-        let mut builder = Node::builder(&options.data_dir).inherited_boundaries(plan.inherits_cut);
-        *builder.options() = options;
+        let mut builder = Node::builder(place.node())
+            .cluster_name(&plan.cluster_name)
+            .partitions(plan.partitions)
+            .boundaries(&plan.boundaries)
+            .inherited_boundaries(plan.inherits_cut)
+            .replicas(plan.replication.cluster)
+            .level_max(plan.level_max.unwrap_or(Level::NEWEST));
+        if let Some(secret) = secret {
+            builder = builder.secret(secret);
+        }
         let node = builder.start().await?;
         let client = node.client().with_timeout(NODE_TIMEOUT);
         Ok(Self { place, node, client, plan })

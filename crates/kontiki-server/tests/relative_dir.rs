@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -12,8 +12,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 async fn a_relative_data_directory_stays_where_it_was_when_the_program_moves() {
     let root = tempfile::tempdir().expect("a folder");
     std::env::set_current_dir(root.path()).expect("it is there");
-    let options = NodeOptions { data_dir: "store".into(), listen: "127.0.0.1:0".to_owned(), ..NodeOptions::default() };
-    let node = Node::start(options.clone()).await.expect("starts");
+    let options = Node::builder("store").listen("127.0.0.1:0");
+    let node = options.clone().start().await.expect("starts");
     let client = node.client();
     client.put("before", "1").await.expect("written");
     std::env::set_current_dir("/").expect("there is a root");
@@ -23,8 +23,8 @@ async fn a_relative_data_directory_stays_where_it_was_when_the_program_moves() {
     node.stop().await;
     drop(node);
 
-    let again = NodeOptions { data_dir: root.path().join("store"), ..options };
-    let node = Node::start(again).await.expect("it is where it was");
+    let again = options.data_dir(root.path().join("store"));
+    let node = again.start().await.expect("it is where it was");
     node.ready(PATIENCE).await.expect("ready");
     assert!(node.client().get("after").await.expect("read").is_some());
     node.stop().await;

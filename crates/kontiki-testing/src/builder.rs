@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_server::{LogOptions, Node, NodeOptions};
+use kontiki_server::{LogOptions, Node, NodeBuilder};
 use kontiki_types::{Bytes, NodeId};
 use parking_lot::Mutex;
 
@@ -42,7 +42,7 @@ const STACK_BYTES: usize = 64 * 1024 * 1024;
 /// The number of simulations that this process has run so far.
 static RUNS: AtomicU64 = AtomicU64::new(0);
 
-type Tune = Box<dyn Fn(&mut NodeOptions) + Send>;
+type Tune = Box<dyn Fn(NodeBuilder) -> NodeBuilder + Send>;
 type Prepare = Box<dyn Fn(&Host) + Send>;
 
 /// The settings of a test's cluster. Start with [`Cluster::builder`], and end with [`Builder::run`].
@@ -139,10 +139,9 @@ impl Builder {
         self
     }
 
-    /// Changes the options of every node, such as timers and limits. `tune` receives `NodeOptions::default()`, except that raft
-    /// log segments are 256 KiB to save memory. The builder afterwards overwrites the identity, addresses, members and
-    /// partitions.
-    pub fn options(mut self, tune: impl Fn(&mut NodeOptions) + Send + 'static) -> Self {
+    /// Changes the settings of every node, such as timers and limits: `.configure(|node| node.dead_after(..))`. The segments of
+    /// the Raft log start at 256 KiB, to save memory. The id, address, members and partitions are set afterwards.
+    pub fn configure(mut self, tune: impl Fn(NodeBuilder) -> NodeBuilder + Send + 'static) -> Self {
         self.tune.push(Box::new(tune));
         self
     }
@@ -317,23 +316,19 @@ impl Builder {
             if machine > self.nodes && !is_spare { ("staging", machine - self.nodes) } else { ("node", machine) };
         let name = |number| format!("{prefix}-{number}");
         let log = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() };
-        let mut options = NodeOptions { log, ..NodeOptions::default() };
-        self.tune.iter().for_each(|tune| tune(&mut options));
+        let node = Node::builder(format!("/{}", name(number))).log(log);
+        let node = self.tune.iter().fold(node, |node, tune| tune(node));
+        let mut node = node
+            .node_id(number)
+            .listen(format!("0.0.0.0:{PORT}"))
+            .members((1..=self.nodes).map(|number| (number, format!("{}:{PORT}", name(number)))))
+            .partitions(self.partitions)
+            .boundaries(&self.boundaries);
+        if is_spare {
+            node = node.advertise(format!("{}:{PORT}", name(number)));
+        }
 
-        let options = NodeOptions {
-            data_dir: format!("/{}", name(number)).into(),
-            node_id: NodeId(number),
-            listen: format!("0.0.0.0:{PORT}"),
-            members: (1..=self.nodes).map(|number| (NodeId(number), format!("{}:{PORT}", name(number)))).collect(),
-            partitions: self.partitions,
-            boundaries: self.boundaries.clone(),
-            advertise: is_spare.then(|| format!("{}:{PORT}", name(number))),
-            http_listen: None,
-            join: Vec::new(),
-            ..options
-        };
-
-        let mut host = Host::new(self.seed, name(number), options, self.pace, Arc::clone(story));
+        let mut host = Host::new(self.seed, name(number), node, self.pace, Arc::clone(story));
         if let Some(host) = Arc::get_mut(&mut host) {
             host.node = NodeId(machine);
         }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki_server::env::{Env, Periods};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder};
 use kontiki_storage::disk::SimulatedDisk;
 use kontiki_storage::engine::MemoryEngine;
 use kontiki_types::partition::Incarnation;
@@ -92,7 +92,7 @@ pub struct Host {
     pub(crate) millicores: Mutex<u32>,
     pub(crate) check_period: Mutex<Duration>,
     pub(crate) spreads_leaders: Mutex<bool>,
-    options: NodeOptions,
+    builder: NodeBuilder,
     /// The addresses that replace the configured `members` and `join`.
     join: Mutex<Option<Vec<String>>>,
     /// The address that replaces the configured `advertise`.
@@ -149,10 +149,10 @@ impl Disks {
 
 impl Host {
     /// A machine with empty disks.
-    pub fn new(seed: u64, name: String, options: NodeOptions, pace: Pace, story: Arc<Story>) -> Arc<Self> {
+    pub fn new(seed: u64, name: String, builder: NodeBuilder, pace: Pace, story: Arc<Story>) -> Arc<Self> {
         let mut dice = Dice::of(seed, &name);
         Arc::new(Self {
-            node: options.node_id,
+            node: builder.options().node_id,
             root: SimulatedDisk::new(dice.any()),
             log: SimulatedDisk::new(dice.any()),
             wall: Wall::default(),
@@ -163,7 +163,7 @@ impl Host {
             millicores: Mutex::new(4000),
             check_period: Mutex::new(CHECK_PERIOD),
             spreads_leaders: Mutex::new(true),
-            options,
+            builder,
             join: Mutex::default(),
             advertise: Mutex::default(),
             member_addresses: Mutex::default(),
@@ -192,12 +192,7 @@ impl Host {
     pub(crate) async fn live(self: Arc<Self>, env_of: impl FnOnce(&Arc<Self>, u64) -> Env) {
         let start = self.starts.fetch_add(1, Ordering::Relaxed) + 1;
         *self.refused.lock() = None;
-        let mut options = NodeOptions { level_max: self.level_of(start), ..self.options.clone() };
-        if let Some(join) = self.join.lock().clone() {
-            options = NodeOptions { node_id: NodeOptions::default().node_id, members: Vec::new(), join, ..options };
-        }
-        options.advertise = self.advertise.lock().clone().or(options.advertise);
-        match self.start_node(env_of(&self, self.seed.wrapping_add(start)), options).await {
+        match self.builder_of(start).start_in(env_of(&self, self.seed.wrapping_add(start))).await {
             Ok(node) => {
                 let node = (self.embed.lock())(node);
                 let NodeInfo { id, store, incarnation, .. } = node.status().node;
@@ -214,12 +209,19 @@ impl Host {
         }
     }
 
-    async fn start_node(&self, env: Env, options: NodeOptions) -> Result<Node, kontiki_types::Error> {
-        let addrs = self.member_addresses.lock().clone();
-        let Some(addrs) = addrs else { return Node::start_in(env, options).await };
-        let mut builder = Node::builder(options.data_dir.clone());
-        *builder.options() = options;
-        builder.member_addresses(addrs).start_in(env).await
+    /// Returns the settings of the start with this number.
+    fn builder_of(&self, start: u64) -> NodeBuilder {
+        let mut builder = self.builder.clone().level_max(self.level_of(start));
+        if let Some(join) = self.join.lock().clone() {
+            builder = builder.node_id(NodeId(1)).members(Vec::<(NodeId, String)>::new()).join(join);
+        }
+        if let Some(addr) = self.advertise.lock().clone() {
+            builder = builder.advertise(addr);
+        }
+        if let Some(addrs) = self.member_addresses.lock().clone() {
+            builder = builder.member_addresses(addrs);
+        }
+        builder
     }
 
     /// Runs the service and the test's work alongside the node. It never returns on its own.
@@ -296,10 +298,10 @@ impl Host {
     /// Each start may simulate a different release.
     fn level_of(&self, start: u64) -> Level {
         if !self.varies.load(Ordering::Relaxed) {
-            return self.options.level_max;
+            return self.builder.options().level_max;
         }
-        let drawn =
-            Dice::of(self.seed.wrapping_add(start), "level").between(Level::FIRST.0.into(), self.options.level_max.0.into());
+        let drawn = Dice::of(self.seed.wrapping_add(start), "level")
+            .between(Level::FIRST.0.into(), self.builder.options().level_max.0.into());
         u32::try_from(drawn).map_or(Level::FIRST, Level::from)
     }
 
@@ -405,8 +407,8 @@ impl Host {
     }
 
     /// The options of the node.
-    pub fn options(&self) -> &NodeOptions {
-        &self.options
+    pub fn builder(&self) -> &NodeBuilder {
+        &self.builder
     }
 
     /// Locks the data directory; `false` if it is locked already.

@@ -63,8 +63,8 @@ impl Seen {
                 map: running.as_ref().map(|node| node.held_map()),
                 engine: host.engine(),
                 disk: host.log.clone(),
-                replicas_max: host.options().replicas as usize,
-                log_options: host.options().log.clone(),
+                replicas_max: host.builder().options().replicas as usize,
+                log_options: host.builder().options().log.clone().unwrap_or_default(),
             }
         });
         Self { nodes: nodes.collect() }

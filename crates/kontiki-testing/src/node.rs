@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kontiki_raft::{Exec, LogWriter};
 use kontiki_server::env::{DataDir, DataDirs, Env};
-use kontiki_server::{LogOptions, Node, NodeOptions, RocksOptions};
+use kontiki_server::{LogOptions, Node, RocksOptions};
 use kontiki_storage::disk::{Disk, SimulatedDisk};
 use kontiki_storage::engine::{Engine, MemoryEngine};
 use kontiki_types::{Error, Fault, Level};
@@ -53,8 +53,8 @@ pub async fn node() -> Node {
 
     // Large or preallocated log segments would only cost time and memory.
     let log = LogOptions { segment_bytes: 64 * 1024, spare_segments: 0, ..LogOptions::default() };
-    let options = NodeOptions { data_dir: PATH.into(), log, ..NodeOptions::default() };
-    let node = Node::start_in(env, options).await.expect("invariant: a node in memory has nothing that can fail");
+    let options = Node::builder(PATH).log(log);
+    let node = options.start_in(env).await.expect("invariant: a node in memory has nothing that can fail");
     let is_ready = || {
         let status = node.status();
         status.ready && status.cluster_level == Level::NEWEST

@@ -69,8 +69,8 @@ pub use kontiki_client::{
 pub use kontiki_client::{Delivery, Endpoint, Join, Joined};
 pub use kontiki_client::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_server::{
-    AdmissionOptions, EtcdOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions,
-    RaftOptions, RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
+    AdmissionOptions, EtcdOptions, HistoryOptions, LogOptions, LogRetention, Node, NodeBuilder, RaftOptions, RocksOptions, env,
+    offline,
 };
 pub use kontiki_types::check::{CheckedSpan, Finding};
 #[doc(hidden)]

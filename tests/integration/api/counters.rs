@@ -231,7 +231,7 @@ fn a_touch_replaces_the_expiry_and_revives_nothing() {
 
 #[test]
 fn a_cluster_below_level_18_refuses_a_touch() {
-    Cluster::builder().nodes(1).options(|options| options.level_max = Level::WRITE_LIMITS).run(|cluster| async move {
+    Cluster::builder().nodes(1).configure(|node| node.level_max(Level::WRITE_LIMITS)).run(|cluster| async move {
         refused(cluster.client().await?.touch("a", SECOND).await, ErrorKind::Unavailable, "*need cluster level 18*");
         Ok(())
     });
@@ -239,7 +239,7 @@ fn a_cluster_below_level_18_refuses_a_touch() {
 
 #[test]
 fn a_cluster_below_level_12_refuses_the_client() {
-    Cluster::builder().options(|options| options.level_max = Level::CATCH_UP).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.level_max(Level::CATCH_UP)).run(|cluster| async move {
         let client = cluster.client().await?;
         let why = "*need cluster level 12*";
         refused(client.add("a", 1).await, ErrorKind::Unavailable, why);

@@ -379,7 +379,7 @@ enum Succession {
 fn a_lease_gets_no_time_back_while_one_replica_has_kept_counting() {
     for succession in [Succession::Transfer, Succession::Election, Succession::AfterIsolation, Succession::OldLeader] {
         let level = if succession == Succession::Transfer { Level::PINNED } else { Level::NEWEST };
-        Cluster::builder().options(move |options| options.level_max = level).run(move |cluster| async move {
+        Cluster::builder().configure(move |node| node.level_max(level)).run(move |cluster| async move {
             let it = plain(&cluster).await?;
             sleep(5 * SECOND).await;
             it.write(vec![it.grant((9, "a"), HOUR_MS)]).await?;

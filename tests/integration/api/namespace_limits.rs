@@ -73,7 +73,7 @@ fn a_full_namespace_refuses_puts_and_a_delete_makes_room_at_once() {
 
 #[test]
 fn a_listed_size_is_right_or_marked_throughout_a_failover() {
-    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?;
         let orders = client.create_namespace("orders", QuotaChange::default()).await?;
         orders.put("a", vec![0; 60_000]).await?;
@@ -153,7 +153,7 @@ fn a_busy_node_is_shared_by_weight_and_not_by_the_number_of_callers() {
 
 #[test]
 fn below_level_13_a_busy_namespace_gets_a_partition_of_its_own_and_the_others_share() {
-    Cluster::builder().options(|options| options.level_max = Level::COUNTERS).within(600 * SECOND).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.level_max(Level::COUNTERS)).within(600 * SECOND).run(|cluster| async move {
         let client = cluster.client().await?;
         let mut all = Vec::new();
         for name in ["a", "busy", "c", "d"] {

@@ -44,7 +44,7 @@ fn delete(name: &str, now: bool) -> NamespaceChange {
 fn one_wrong_clock_does_not_shorten_the_time_to_undelete() {
     const TWO_DAYS_MS: i64 = 48 * 3_600_000;
     // Without rebalancing, the first node keeps leading the system partition.
-    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(PATIENCE);
         create(&client, "orders").await?.put("k", "kept").await?;
 
@@ -156,8 +156,7 @@ async fn a_cluster_with_an_older_node_has_only_default() -> Outcome {
     let members = [1, 2, 3].map(|id: u64| (id, free_addr()));
     let start = |id: u64, level_max| {
         let node = Node::builder(folder.path().join(id.to_string())).node_id(id).listen(&members[id as usize - 1].1);
-        let mut node = node.members(members.clone());
-        node.options().level_max = level_max;
+        let node = node.members(members.clone()).level_max(level_max);
         node.start()
     };
     let nodes = try_join_all([start(1, Level::NEWEST), start(2, Level::NEWEST), start(3, Level::LEASES)]).await?;

@@ -19,8 +19,7 @@ use super::unrouted::{connect, kv};
 
 /// Starts a single node with three partitions, and waits until the cluster level has reached `level`.
 pub async fn start(folder: &std::path::Path, level: Level) -> Outcome<(Node, KvClient<Channel>)> {
-    let mut builder = Node::builder(folder).listen("127.0.0.1:0").boundaries(["h", "p"]);
-    builder.options().level_max = level;
+    let builder = Node::builder(folder).listen("127.0.0.1:0").boundaries(["h", "p"]).level_max(level);
     let node = builder.start().await?;
     let until = Instant::now() + DEADLINE;
     while node.status().cluster_level < level {
@@ -191,8 +190,7 @@ async fn the_library_takes_addresses_as_urls() -> Outcome {
         let error = Client::connect([wrong]).await.expect_err("it is refused");
         assert!(error.kind() == ErrorKind::Config && error.message().contains(word), "{error}");
     }
-    let mut joining = Node::builder(folder.path().join("2")).listen("127.0.0.1:0");
-    joining.options().join = vec![format!("http://{addr}/")];
+    let joining = Node::builder(folder.path().join("2")).listen("127.0.0.1:0").join([format!("http://{addr}/")]);
     joining.start().await?.stop().await;
     node.stop().await;
     Ok(())

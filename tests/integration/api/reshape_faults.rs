@@ -51,7 +51,7 @@ fn bounds_settings_and_answers_outlive_a_blackout() {
 
 #[test]
 fn partitions_on_different_nodes_are_brought_together_and_merged() {
-    let cluster = Cluster::builder().nodes(5).boundaries(["g", "m"]).options(|options| options.balance = false);
+    let cluster = Cluster::builder().nodes(5).boundaries(["g", "m"]).configure(|node| node.balance(false));
     cluster.run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(PATIENCE);
         client.write(WriteBatch::new().put("a", "1").put("h", "2").put("z", "3")).await?;
@@ -132,8 +132,7 @@ async fn one_older_node_holds_splits_back_until_it_is_upgraded() -> Outcome {
     let members: Vec<(u64, String)> = (1..=3).map(|id| (id, free_addr())).collect();
     let start = |id: u64, level_max| {
         let node = Node::builder(folder.path().join(id.to_string())).node_id(id).listen(&members[id as usize - 1].1);
-        let mut node = node.members(members.clone()).boundaries(["g"]);
-        node.options().level_max = level_max;
+        let node = node.members(members.clone()).boundaries(["g"]).level_max(level_max);
         node.start()
     };
     let nodes = try_join_all([start(1, Level::NEWEST), start(2, Level::NEWEST), start(3, Level::TRANSACTIONS)]).await?;
@@ -164,7 +163,7 @@ fn a_scan_of_an_idle_partition_keeps_its_version_over_a_split_or_a_restart() {
 
     for (partitions, restarts) in [(1, false), (2, true)] {
         let builder = Cluster::builder().partitions(partitions);
-        builder.options(|options| options.history.retention_ms = RETENTION.as_millis() as u64).run(move |cluster| async move {
+        builder.configure(|node| node.retention(RETENTION)).run(move |cluster| async move {
             let client = cluster.client().await?;
             for key in ["a", "b", "c", "d", "e"] {
                 client.put(key, "old").await?;
@@ -267,7 +266,7 @@ fn writes_resume_within_three_seconds_when_a_disk_hangs_during_a_merge_split_or_
     for operation in [Pausing::Merge, Pausing::Split, Pausing::LeadershipTransfer] {
         let hangs = (1..=3).flat_map(|node| [(node, Hang::Sync), (node, Hang::Write)]);
         for (hang, after) in hangs.flat_map(|hang| [0, 3].map(|ms| (hang, Duration::from_millis(ms)))) {
-            Cluster::builder().boundaries(["m"]).options(|options| options.balance = false).run(move |cluster| async move {
+            Cluster::builder().boundaries(["m"]).configure(|node| node.balance(false)).run(move |cluster| async move {
                 let took = outage(&cluster, operation, hang, after).await?;
                 assert!(took < Duration::from_secs(3), "{operation:?}, {hang:?} after {after:?}: {took:?}");
                 Ok(())
@@ -329,7 +328,7 @@ async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Durat
 #[test]
 fn a_split_holds_up_a_put_to_its_child_for_a_few_commits() {
     for sides in [&["right"][..], &["left", "right", "left", "right"]] {
-        let cluster = Cluster::builder().fsync(Duration::from_millis(8)).options(|options| options.balance = false);
+        let cluster = Cluster::builder().fsync(Duration::from_millis(8)).configure(|node| node.balance(false));
         let stalls = cluster.run(move |cluster| stalls_at_splits(cluster, sides));
         let median = stalls[stalls.len() / 2];
         let worst = stalls[stalls.len() - 1];

@@ -20,7 +20,7 @@ use super::wire;
 #[test]
 fn the_version_of_a_scan_before_the_first_write_stays_readable_for_the_retention() {
     const RETENTION: Duration = Duration::from_secs(40);
-    Cluster::builder().options(|options| options.history.retention_ms = RETENTION.as_millis() as u64).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.retention(RETENTION)).run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(DEADLINE);
         level_risen(&client, DEADLINE).await?;
         let mut scan = client.scan(ScanOptions::all());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::{LocalBoxFuture, try_join_all};
 use kontiki_client::Client;
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::progress;
@@ -147,14 +147,12 @@ pub async fn embedded_in_one_of_three(check: Check) {
     let folder = tempfile::tempdir().expect("a folder");
     let members: Vec<(NodeId, String)> = (1..=3).map(|id| (NodeId(id), free_addr())).collect();
     let starts = members.iter().map(|(id, addr)| {
-        Node::start(NodeOptions {
-            data_dir: folder.path().join(id.to_string()),
-            node_id: *id,
-            listen: addr.clone(),
-            members: members.clone(),
-            boundaries: cuts("three/").map(Bytes::from).into(),
-            ..NodeOptions::default()
-        })
+        Node::builder(folder.path().join(id.to_string()))
+            .node_id(*id)
+            .listen(addr.clone())
+            .members(members.clone())
+            .boundaries(cuts("three/"))
+            .start()
     });
     let nodes = try_join_all(starts).await.expect("the nodes start");
     check(&case(nodes[1].client(), "three/").await).await;

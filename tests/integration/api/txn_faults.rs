@@ -15,7 +15,7 @@ use super::case::refused;
 
 /// Runs a test where n1 leads the keys below `m`, and n2 the others.
 fn run<R: Future<Output = Outcome<()>> + 'static>(test: fn(Cluster, Client) -> R) {
-    Cluster::builder().seed(3).boundaries(["m"]).options(|options| options.balance = false).run(move |cluster| async move {
+    Cluster::builder().seed(3).boundaries(["m"]).configure(|node| node.balance(false)).run(move |cluster| async move {
         let client = cluster.client().await?;
         for node in [1, 2] {
             client.transfer_leader(PartitionId(node + 1), NodeId(node)).await?;

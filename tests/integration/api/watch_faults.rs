@@ -114,7 +114,8 @@ fn the_age_grows_without_a_majority_and_updates_keep_coming() {
 
 #[test]
 fn a_watch_behind_the_horizon_ends_or_restarts_and_an_idle_one_stays_ahead_of_it() {
-    Cluster::builder().boundaries(["m"]).options(|options| options.history.retention_ms = 4000).run(|cluster| async move {
+    let builder = Cluster::builder().boundaries(["m"]).configure(|node| node.retention(Duration::from_secs(4)));
+    builder.run(|cluster| async move {
         let client = cluster.client().await?;
         client.write(WriteBatch::new().put("a", "1").put("b", "1").put("z", "1")).await?;
         let mut idle = Reader::begin(&client, WatchOptions::prefix("z")).await;
@@ -206,8 +207,7 @@ async fn one_older_node_holds_watches_and_leases_back_until_it_is_upgraded() -> 
     let members: Vec<(u64, String)> = (1..=3).map(|id| (id, free_addr())).collect();
     let start = |id: u64, level_max| {
         let node = Node::builder(folder.path().join(id.to_string())).node_id(id).listen(&members[id as usize - 1].1);
-        let mut node = node.members(members.clone());
-        node.options().level_max = level_max;
+        let node = node.members(members.clone()).level_max(level_max);
         node.start()
     };
     let nodes = try_join_all([start(1, Level::NEWEST), start(2, Level::NEWEST), start(3, Level::SPLITS)]).await?;

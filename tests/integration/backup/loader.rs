@@ -23,8 +23,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Starts a single node. In a new directory, its namespace `default` is split at `5`.
 async fn start(data: &Path, level_max: Level) -> (Node, Client) {
-    let mut builder = Node::builder(data).listen("127.0.0.1:0").boundaries(["5"]);
-    builder.options().level_max = level_max;
+    let builder = Node::builder(data).listen("127.0.0.1:0").boundaries(["5"]).level_max(level_max);
     let node = builder.start().await.expect("it starts");
     node.ready(DEADLINE).await.expect("it is ready");
     let client = node.client().with_timeout(DEADLINE);

@@ -3,8 +3,8 @@
 use std::fs;
 use std::sync::Arc;
 
+use kontiki::Node;
 use kontiki::env::Env;
-use kontiki::{Node, NodeOptions};
 use kontiki_client::Client;
 use kontiki_tests::processes::{DEADLINE, Server};
 use kontiki_tests::program;
@@ -62,8 +62,8 @@ async fn a_backup_whose_versions_are_a_year_ahead_is_restored_above_them() {
     let mut env = Env::production();
     let wall_ms = env.wall_ms.clone();
     env.wall_ms = Arc::new(move || wall_ms() + 365 * 24 * 3_600_000);
-    let options = NodeOptions { data_dir: at("old").into(), listen: "127.0.0.1:0".to_owned(), ..NodeOptions::default() };
-    let node = Node::start_in(env, options).await.expect("starts");
+    let options = Node::builder(at("old")).listen("127.0.0.1:0");
+    let node = options.start_in(env).await.expect("starts");
     let ahead = node.client().with_timeout(DEADLINE).put("key", "value").await.expect("put");
     program::run_at(&[node.addr().to_owned()], &["backup", "--to", &at("full")]).await.expect_ok();
     node.stop().await;

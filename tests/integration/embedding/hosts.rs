@@ -31,9 +31,11 @@ impl Hosts {
         let members: Vec<_> = (1..=count).map(|id| (id, free_addr())).collect();
         let runtimes: Vec<_> = members.iter().map(|_| runtime()).collect();
         let starts = members.iter().zip(&runtimes).map(|((id, addr), host)| {
-            let mut builder =
-                Node::builder(folder.path().join(id.to_string())).node_id(*id).listen(addr).members(members.clone());
-            builder.options().balance = false;
+            let builder = Node::builder(folder.path().join(id.to_string()))
+                .node_id(*id)
+                .listen(addr)
+                .members(members.clone())
+                .balance(false);
             host.spawn(async move {
                 let node = configure(builder).boundaries(["m"]).start().await.expect("it starts");
                 node.ready(DEADLINE).await.expect("it is ready");

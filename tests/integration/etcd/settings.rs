@@ -224,7 +224,7 @@ async fn only_the_addresses_for_etcd_take_tls_1_2_and_each_has_its_own_scheme() 
         let secured = free_addr();
         let etcd = EtcdOptions::default().also_listen(format!("https://{secured}"));
         let mut builder = Node::builder(folder.path()).listen("127.0.0.1:0").secret(Secret::from_bytes([1; 32]));
-        builder.options().etcd = if takes_old { etcd } else { etcd.tls13_only() };
+        builder = builder.etcd_options(if takes_old { etcd } else { etcd.tls13_only() });
         let node = builder.etcd("127.0.0.1:0").start().await.unwrap();
         let both = node.etcd_addr().unwrap();
         for (addr, is_for_etcd) in [(both, true), (secured.as_str(), true), (node.addr(), false)] {

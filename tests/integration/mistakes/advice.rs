@@ -13,7 +13,7 @@ const YEAR_MS: i64 = 365 * 24 * 3_600_000;
 #[test]
 fn calls_across_partitions_work_after_a_clock_was_a_year_ahead() {
     // With one replica each, the partitions' nodes must ask each other for their clocks.
-    let builder = Cluster::builder().seed(1).boundaries(["g", "n", "t"]).options(|options| options.replicas = 1);
+    let builder = Cluster::builder().seed(1).boundaries(["g", "n", "t"]).configure(|node| node.replicas(1));
     builder.run(|cluster| async move {
         let client = cluster.client().await?;
         level_risen(&client, 60 * SECOND).await?;
@@ -50,7 +50,7 @@ fn two_nodes_are_told_to_add_a_third() {
 
 #[test]
 fn three_nodes_with_single_replicas_get_a_note_whose_command_works() {
-    Cluster::builder().seed(1).options(|options| options.replicas = 1).run(|cluster| async move {
+    Cluster::builder().seed(1).configure(|node| node.replicas(1)).run(|cluster| async move {
         let client = cluster.client().await?;
         level_risen(&client, 60 * SECOND).await?;
         let problems = client.problems().await?;

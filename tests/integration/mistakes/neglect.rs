@@ -145,7 +145,7 @@ fn rot_and_full_disks_are_listed_and_their_remedies_work() {
 
 #[test]
 fn two_damaged_nodes_that_each_have_given_up_a_replica_do_not_wait_for_each_other() {
-    builder(1, 3).options(|options| options.balance = false).run(|cluster| async move {
+    builder(1, 3).configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?;
         let mut operator = Operator::new(cluster, 3).await?;
         operator.write_once_healthy().await?;

@@ -176,7 +176,7 @@ fn a_watch_delivers_rows_changes_and_expiry_and_resumes() {
 
 #[test]
 fn a_mirror_shows_whole_transactions_and_outlasts_the_retained_history() {
-    Cluster::builder().options(|options| options.history.retention_ms = 3000).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.retention(std::time::Duration::from_secs(3))).run(|cluster| async move {
         let client = cluster.client().await?;
         let table = Table::<u64, i64>::new(&client, "t")?.version(1);
         client.split_at(table.stored_key(&2)).await?;

@@ -68,8 +68,7 @@ impl Closed {
         let members: Vec<_> = (1..=count).map(|id| (id, free_addr())).collect();
         let builder = |(id, addr): &(u64, String)| {
             let node = Node::builder(folder.path().join(id.to_string())).node_id(*id).listen(addr).members(members.clone());
-            let mut node = node.boundaries(["b/m"]).secret(secret.expose());
-            node.options().balance = false;
+            let node = node.boundaries(["b/m"]).secret(secret.expose()).balance(false);
             tune(node)
         };
         let builders: Vec<_> = members.iter().map(builder).collect();

@@ -69,22 +69,21 @@ async fn a_node_that_restarts_without_contact_keeps_its_rules() {
     for node in &cluster.nodes {
         node.stop().await;
     }
-    let mut builder = cluster.builders[1].clone();
+    let builder = cluster.builders[1].clone();
     let alone = builder.clone().start().await.unwrap();
     assert!(matches!(read_at(&cluster, &alone, None, any_age()).await, Err(CallError::Denied(_))));
     read_at(&cluster, &alone, Some(&token), any_age()).await.unwrap();
     alone.stop().await;
 
-    builder.options().security.rules_max_age = Some(Duration::from_secs(5));
-    let strict = builder.clone().start().await.unwrap();
+    let strict = builder.clone().rules_max_age(Duration::from_secs(5)).start().await.unwrap();
     let refusal = read_at(&cluster, &strict, Some(&token), any_age()).await.unwrap_err();
     assert!(refusal.to_string().contains("has not confirmed its rules within rules_max_age"), "{refusal}");
     let _leader = cluster.builders[0].clone().start().await.unwrap();
     until("it has contact", async || read_at(&cluster, &strict, Some(&token), any_age()).await.is_ok()).await;
     strict.stop().await;
 
-    builder.options().security.secret = None;
-    assert!(builder.start().await.unwrap_err().message().contains("belongs to a closed cluster"));
+    let without_secret = Node::builder(&builder.options().data_dir).listen(&builder.options().listen);
+    assert!(without_secret.start().await.unwrap_err().message().contains("belongs to a closed cluster"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

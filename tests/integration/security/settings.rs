@@ -20,8 +20,7 @@ async fn an_https_address_for_etcd_never_serves_plaintext() {
     ] {
         shell(&cluster, &script).await.expect_failure(2, &["asks for TLS"]);
     }
-    let mut embedded = Node::builder(cluster.folder().join("d")).etcd(&etcd);
-    embedded.options().etcd = embedded.options().etcd.clone().tls_only();
+    let embedded = Node::builder(cluster.folder().join("d")).etcd(&etcd).etcd_options(kontiki::EtcdOptions::default().tls_only());
     assert_eq!(embedded.start().await.err().map(|error| error.kind()), Some(ErrorKind::Config));
 
     // An `https` etcd port must refuse plaintext even in an unauthenticated cluster, whose other ports accept both plaintext and

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use kontiki_checker::expiry::Upsets;
-use kontiki_server::{Node, NodeOptions, SecurityOptions};
+use kontiki_server::{EtcdOptions, Node};
 use kontiki_testing::links::Trouble;
 use kontiki_testing::machines::{Machines, PORT};
 use kontiki_types::replication::Replication;
-use kontiki_types::{Bytes, NodeId, PartitionMap};
+use kontiki_types::{NodeId, PartitionMap};
 
 use crate::faults::{Fault, Kind, Lost, Set, What, has};
 use crate::host::{Death, Hang, Host};
@@ -256,36 +256,33 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     let founders = &names[..plan.nodes];
     let founds = index < plan.nodes;
     let members = founders.iter().zip(1..).map(|(name, id)| (NodeId(id), addr(name)));
-    let mut options = NodeOptions {
-        data_dir: format!("/{name}").into(),
-        node_id: NodeId(if founds { index as u64 + 1 } else { 1 }),
-        cluster_name: "simulated".to_owned(),
-        listen: format!("0.0.0.0:{PORT}"),
-        advertise: Some(addr(&name)),
-        members: if founds { members.collect() } else { Vec::new() },
-        join: if founds { Vec::new() } else { founders.iter().map(addr).collect() },
-        dead_after: Duration::from_millis(plan.dead_after_ms),
-        level_max: plan.level_max,
-        boundaries: plan.letters().into_iter().skip(1).map(|letter| Bytes::from(letter.to_string())).collect(),
-        log: plan.log.clone(),
-        log_retention: plan.retention.clone(),
-        history: plan.history.clone(),
-        snapshots: plan.snapshots.clone(),
-        raft: plan.raft.clone(),
-        admission: plan.budgets.as_ref().map(|budgets| budgets.admission.clone()).unwrap_or_default(),
-        security: SecurityOptions {
-            secret: shared.credentials.as_ref().map(|all| all.secret.clone()),
-            ..SecurityOptions::default()
-        },
-        ..NodeOptions::default()
-    };
+    let mut node = Node::builder(format!("/{name}"))
+        .cluster_name("simulated")
+        .listen(format!("0.0.0.0:{PORT}"))
+        .advertise(addr(&name))
+        .dead_after(Duration::from_millis(plan.dead_after_ms))
+        .level_max(plan.level_max)
+        .boundaries(plan.letters().into_iter().skip(1).map(|letter| letter.to_string()))
+        .log(plan.log.clone())
+        .log_retention(plan.retention.clone())
+        .history(plan.history.clone())
+        .snapshots(plan.snapshots.clone())
+        .raft(plan.raft.clone());
+    node = if founds { node.node_id(index as u64 + 1).members(members) } else { node.join(founders.iter().map(addr)) };
 
+    if let Some(budgets) = &plan.budgets {
+        node = node.admission(budgets.admission.clone());
+    }
+    if let Some(credentials) = &shared.credentials {
+        node = node.secret(credentials.secret.clone());
+    }
     if plan.extras.contains(&Extra::Etcd) {
-        options.etcd.listen = Some(format!("0.0.0.0:{}", workload::etcd::PORT));
-        options.etcd.progress_every = Duration::from_millis(300);
+        let mut etcd = EtcdOptions::default();
+        etcd.progress_every = Duration::from_millis(300);
+        node = node.etcd_options(etcd).etcd(format!("0.0.0.0:{}", workload::etcd::PORT));
     }
 
-    let host = Host::new(plan.seed, name, options, plan.pace, Arc::clone(&shared.story));
+    let host = Host::new(plan.seed, name, node, plan.pace, Arc::clone(&shared.story));
     if plan.kinds.contains(&Kind::Automatic) {
         host.measure_over(PERIODS);
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kontiki_server::{LogOptions, NodeOptions};
+use kontiki_server::{LogOptions, Node};
 use kontiki_testing::host::{Death, Host, Pace};
 use kontiki_testing::machines::{Machines, PORT};
 use kontiki_testing::{clock, panics};
@@ -145,23 +145,18 @@ impl Scenario {
 impl Scenario {
     fn add_node(&mut self, index: usize) {
         let name = format!("node-{index}");
-        let mut options = NodeOptions {
-            data_dir: format!("/{name}").into(),
-            listen: format!("0.0.0.0:{PORT}"),
-            advertise: Some(address(index)),
-            zone: format!("zone-{}", index % ZONES),
-            dead_after: DEAD_AFTER,
-            // The disks are in memory.
-            log: LogOptions { segment_bytes: 256 * 1024, ..LogOptions::default() },
-            ..NodeOptions::default()
-        };
+        let mut options = Node::builder(format!("/{name}"))
+            .listen(format!("0.0.0.0:{PORT}"))
+            .advertise(address(index))
+            .zone(format!("zone-{}", index % ZONES))
+            .dead_after(DEAD_AFTER)
+            .log(LogOptions { segment_bytes: 256 * 1024, ..LogOptions::default() });
 
         if index < self.founders {
-            options.node_id = NodeId(index as u64 + 1);
-            options.members = (1..).map(NodeId).zip((0..self.founders).map(address)).collect();
-            options.boundaries = (1..self.partitions).map(|partition| callers::key(partition).into()).collect();
+            let members = (1..).map(NodeId).zip((0..self.founders).map(address));
+            options = options.node_id(index as u64 + 1).members(members).boundaries((1..self.partitions).map(callers::key));
         } else {
-            options.join = (0..ZONES).map(address).collect();
+            options = options.join((0..ZONES).map(address));
         }
         let host = Host::new(self.seed, name, options, Pace { sync_ms_max: 2, work_ms_max: 4 }, Arc::default());
 

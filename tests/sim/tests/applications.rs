@@ -63,7 +63,7 @@ async fn restarting<A: Application>(cluster: &Cluster, node: NodeId, deployment:
 }
 
 fn run_without_faults<A: Application>(scale: u64) -> [Figures; 3] {
-    let builder = Cluster::builder().options(|options| options.balance = false).within(Duration::from_secs(900));
+    let builder = Cluster::builder().configure(|node| node.balance(false)).within(Duration::from_secs(900));
     builder.run(async move |cluster| {
         let deployment = install::<A>(&cluster, scale).await?;
         let client = cluster.client().await?;

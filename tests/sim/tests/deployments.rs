@@ -106,10 +106,12 @@ fn silent_and_empty_members_make_room_and_harm_nothing() {
 
 #[test]
 fn probation_ends_after_ten_minutes_and_is_listed_while_a_move_waits() {
-    let builder = Cluster::builder().nodes(1).with_spares(1).boundaries(["m"]).within(15 * MINUTE).options(|options| {
-        options.replicas = 1;
-        options.dead_after = 30 * 24 * 60 * MINUTE;
-    });
+    let builder = Cluster::builder()
+        .nodes(1)
+        .with_spares(1)
+        .boundaries(["m"])
+        .within(15 * MINUTE)
+        .configure(|node| node.replicas(1).dead_after(30 * 24 * 60 * MINUTE));
     builder.run(async |cluster| {
         let client = cluster.client().await?;
         let waiting = async || Outcome::Ok(client.problems().await?.into_iter().find(|one| one.code == "move-waits"));

@@ -28,7 +28,7 @@ fn ms(count: u64) -> Duration {
 
 /// Moves the nodes of a running cluster apart, and runs a test.
 fn run(round_trips: RoundTrips, test: impl AsyncFnOnce(&Cluster) -> Outcome + Send + 'static) {
-    let builder = Cluster::builder().boundaries(["h", "t"]).options(|options| options.balance = false);
+    let builder = Cluster::builder().boundaries(["h", "t"]).configure(|node| node.balance(false));
     builder.run(async move |cluster| {
         let client = cluster.client().await?;
         for (partition, node) in (2..).zip(NODES) {

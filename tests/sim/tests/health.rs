@@ -102,7 +102,7 @@ fn broken_and_slow_links_are_listed_until_they_work() {
 
 #[test]
 fn the_third_lost_leader_is_a_problem_and_transfers_are_none() {
-    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?;
         for node in [1, 2, 3, 1, 2] {
             client.transfer_leader(PartitionId(2), NodeId(node)).await?;

@@ -41,7 +41,7 @@ async fn delete_user(client: Client, user: u64) -> Result<usize, Error> {
 
 /// Runs a test on one node with one partition.
 fn at_level(level: Level, test: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
-    let builder = Cluster::builder().nodes(1).partitions(1).options(move |options| options.level_max = level);
+    let builder = Cluster::builder().nodes(1).partitions(1).configure(move |node| node.level_max(level));
     builder.run(|cluster| async move {
         let client = cluster.client().await?;
         test(cluster, client).await

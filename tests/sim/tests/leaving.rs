@@ -53,7 +53,7 @@ async fn count(client: Client) -> Result<(), Error> {
 fn replace_twice(secret: Option<Secret>) {
     let options = ClientOptions { secret: secret.clone(), ..ClientOptions::default() };
     let builder = Cluster::builder().boundaries(["m"]).with_spares(6);
-    builder.options(move |node| node.security.secret.clone_from(&secret)).run(async |cluster| {
+    builder.configure(move |node| secret.iter().cloned().fold(node, |node, secret| node.secret(secret))).run(async |cluster| {
         let remote = cluster.client_with(options.clone()).await?;
         let idle = cluster.client_with(options).await?;
         let written = Cell::new(0);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::{Client, ClientOptions};
-use kontiki_server::{LogOptions, NodeOptions};
+use kontiki_server::{LogOptions, Node};
 use kontiki_sim::clock;
 use kontiki_sim::host::{Death, Host, Pace};
 use kontiki_sim::network::{ALL_NODES, Defects, Network};
@@ -52,13 +52,10 @@ impl Scene {
         let network = Network::new(names.clone());
         let mut machines = Machines::with_step(1, 1, STEP);
         for (node, name) in names.into_iter().enumerate() {
-            let options = NodeOptions {
-                data_dir: format!("/{name}").into(),
-                listen: format!("0.0.0.0:{PORT}"),
-                advertise: Some(advertised(node)),
-                log: LogOptions { segment_bytes: 256 * 1024, ..LogOptions::default() },
-                ..NodeOptions::default()
-            };
+            let options = Node::builder(format!("/{name}"))
+                .listen(format!("0.0.0.0:{PORT}"))
+                .advertise(advertised(node))
+                .log(LogOptions { segment_bytes: 256 * 1024, ..LogOptions::default() });
             let host = Host::new(1, name, options, Pace { sync_ms_max: 2, work_ms_max: 2 }, Arc::default());
             host.set_spread_leaders(false);
             host.find_itself_among(members.to_vec());

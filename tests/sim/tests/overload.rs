@@ -33,7 +33,7 @@ async fn refusals(cluster: &Cluster, seconds: u64) -> Outcome<Vec<Retry>> {
 }
 
 fn run<R: Future<Output = Outcome> + 'static>(test: fn(Cluster) -> R) {
-    Cluster::builder().options(|options| options.balance = false).run(move |cluster| async move {
+    Cluster::builder().configure(|node| node.balance(false)).run(move |cluster| async move {
         let client = cluster.client().await?;
         client.transfer_leader(kontiki_types::PartitionId(2), LEADER).await?;
         cluster.on(LEADER, async |node| node.client().put("key", "value").await).await??;

@@ -137,7 +137,7 @@ async fn time(client: &Client, operation: Operation, number: u64) -> Result<Dura
 
 #[test]
 fn each_operation_takes_its_round_trips() {
-    let builder = Cluster::builder().boundaries(["b", "c", "d", "e"]).options(|options| options.balance = false);
+    let builder = Cluster::builder().boundaries(["b", "c", "d", "e"]).configure(|node| node.balance(false));
     builder.run(async |cluster| {
         let client = cluster.client().await?;
         for partition in 2..7 {

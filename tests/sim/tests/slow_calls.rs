@@ -28,9 +28,13 @@ const HEALTHY_MS_MAX: f64 = 20.0;
 
 /// Runs a test in which leaderships stay where they are, because nothing is balanced and the election timeouts are long.
 fn run<R: Future<Output = Outcome> + 'static>(test: fn(Cluster, Client) -> R) {
-    let builder = Cluster::builder().boundaries(["m"]).options(|options| {
-        options.balance = false;
-        options.raft = RaftOptions { heartbeat_ms: 300, election_min_ms: 1050, election_max_ms: 1800, rest_after_ms: 15_000 };
+    let builder = Cluster::builder().boundaries(["m"]).configure(|node| {
+        node.balance(false).raft(RaftOptions {
+            heartbeat_ms: 300,
+            election_min_ms: 1050,
+            election_max_ms: 1800,
+            rest_after_ms: 15_000,
+        })
     });
     builder.run(move |cluster| async move {
         let client = cluster.client().await?;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kontiki::console::Console;
-use kontiki::{Error, HistoryOptions, Node, NodeBuilder, NodeOptions, Problem, RaftOptions, SecurityOptions, Severity};
+use kontiki::{Error, EtcdOptions, Node, NodeBuilder, Problem, RaftOptions, Severity};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, rlim_t, setrlimit};
 use nix::sys::signal::Signal;
 
@@ -16,37 +16,65 @@ use crate::output::Stop;
 use crate::settings::{Credentials, Diagnostics, InitialPartitioning, ServerSettings};
 use crate::signals::{Received, Signals};
 
-fn options(settings: ServerSettings) -> NodeOptions {
-    let options = NodeOptions::default();
-
-    let (partitions, boundaries) = match settings.partitioning {
-        None => (1, Vec::new()),
-        Some(InitialPartitioning::Even(count)) => (count, Vec::new()),
-        Some(InitialPartitioning::At(keys)) => (1, keys),
-    };
-    NodeOptions {
-        data_dir: settings.data,
-        node_id: settings.node_id,
-        cluster_name: settings.cluster_name,
-        listen: settings.listen,
-        advertise: settings.advertise,
-        http_listen: settings.http,
-        etcd: settings.etcd,
-        members: settings.members,
-        join: settings.join,
-        zone: settings.zone,
-        replicas: settings.replicas.unwrap_or(options.replicas),
-        level_max: settings.level_max.unwrap_or(options.level_max),
-        dead_after: settings.dead_after,
-        raft: settings.raft,
-        partitions,
-        boundaries,
-        history: HistoryOptions {
-            retention_ms: u64::try_from(settings.retention.as_millis()).unwrap_or(u64::MAX),
-            ..HistoryOptions::default()
-        },
-        ..options
+/// Applies a setting to the builder, if it is given.
+fn with<T>(builder: NodeBuilder, given: Option<T>, set: impl FnOnce(NodeBuilder, T) -> NodeBuilder) -> NodeBuilder {
+    match given {
+        Some(value) => set(builder, value),
+        None => builder,
     }
+}
+
+/// Returns the builder of the node that the settings describe. Reads the files of its credentials.
+fn node_builder(settings: &ServerSettings) -> Result<NodeBuilder, Stop> {
+    let Credentials { secret, certificates, node_names, token: _ } = settings.credentials.load()?;
+    let etcd = settings.etcd_credentials.certificates()?.into_iter().fold(settings.etcd.clone(), EtcdOptions::certificates);
+
+    let mut node = budgeted(settings)
+        .version(env!("PROGRAM_VERSION"))
+        .cluster_name(&settings.cluster_name)
+        .listen(&settings.listen)
+        .join(&settings.join)
+        .zone(&settings.zone)
+        .leader_zone(&settings.leader_zone)
+        .spread_leaders(settings.spread_leaders)
+        .dead_after(settings.dead_after)
+        .raft(settings.raft.clone())
+        .retention(settings.retention)
+        .node_names(node_names)
+        .etcd_options(etcd)
+        .etcd_snapshots(kontiki_backup::etcd_snapshot);
+
+    node = if settings.is_list_plain {
+        node.member_addresses(settings.members.iter().map(|(_, address)| address))
+    } else {
+        node.members(settings.members.clone())
+    };
+    node = match &settings.partitioning {
+        None => node,
+        Some(InitialPartitioning::Even(count)) => node.partitions(*count),
+        Some(InitialPartitioning::At(keys)) => node.boundaries(keys),
+    };
+    if settings.has_node_id {
+        node = node.node_id(settings.node_id);
+    }
+    if settings.insecure {
+        node = node.insecure();
+    }
+    if settings.http_open {
+        node = node.http_open();
+    }
+
+    node = with(node, secret, NodeBuilder::secret);
+    node = with(node, certificates, NodeBuilder::certificates);
+    node = with(node, settings.rules_max_age, NodeBuilder::rules_max_age);
+    node = with(node, settings.advertise.clone(), NodeBuilder::advertise);
+    node = with(node, settings.http.clone(), NodeBuilder::http);
+    node = with(node, settings.replicas, NodeBuilder::replicas);
+    node = with(node, settings.level_max, NodeBuilder::level_max);
+    node = with(node, settings.snapshot_rate, NodeBuilder::snapshot_rate);
+    node = with(node, settings.disk_reserve, NodeBuilder::disk_reserve);
+    node = with(node, settings.diagnostics.slow_call, NodeBuilder::slow_call);
+    Ok(with(node, settings.diagnostics.check_period, NodeBuilder::check_period))
 }
 
 /// Returns a node builder with the memory settings applied. Logs the memory budget and where it came from.
@@ -61,13 +89,8 @@ fn budgeted(settings: &ServerSettings) -> NodeBuilder {
     } else {
         tracing::info!("there is no memory budget, because the machine's memory is not known; --memory sets one");
     }
-    if let Some(count) = settings.background_jobs {
-        builder = builder.background_jobs(count);
-    }
-    match settings.cache_size {
-        Some(bytes) => builder.cache_size(bytes),
-        None => builder,
-    }
+    builder = with(builder, settings.background_jobs, NodeBuilder::background_jobs);
+    with(builder, settings.cache_size, NodeBuilder::cache_size)
 }
 
 /// Returns a problem if the memory budget exceeds the memory that exists, of which the default budget is half.
@@ -144,8 +167,8 @@ async fn survive(mut signals: Signals) {
 
 /// Serves the web console on the node's HTTP port. Anyone who may read the metrics can open the console, so it shows no stored
 /// keys.
-fn serve_console(node: &Node, options: &NodeOptions, hosts: &[String]) {
-    let Some(http) = &options.http_listen else { return };
+fn serve_console(node: &Node, http: Option<&str>, hosts: &[String]) {
+    let Some(http) = http else { return };
     let own = [http.trim_start_matches("https://").to_owned(), node.status().node.addr];
     let console = Console::new(node.client()).hosts(own).hosts(hosts);
     node.serve_pages(move |request| console.respond(request));
@@ -187,49 +210,16 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     warn_of_traces(&settings.diagnostics);
     let replicas = settings.replicas;
     let is_partitioned = settings.partitioning.is_some();
-    let Credentials { secret, certificates, node_names, token: _ } = settings.credentials.load()?;
-    let security = SecurityOptions {
-        secret,
-        certificates,
-        node_names,
-        insecure: settings.insecure,
-        http_open: settings.http_open,
-        rules_max_age: settings.rules_max_age,
-    };
+    let builder = node_builder(&settings)?;
     let bad_settings: Vec<_> = settings.problems.iter().cloned().chain(excessive_memory(&settings)).collect();
-    let console_hosts = settings.console_hosts.clone();
     let backups = settings.backups.clone();
     let retention = settings.retention;
-    let mut builder = budgeted(&settings).etcd_snapshots(kontiki_backup::etcd_snapshot).version(env!("PROGRAM_VERSION"));
-    if let Some(threshold) = settings.diagnostics.slow_call {
-        builder = builder.slow_call(threshold);
-    }
-    if let Some(period) = settings.diagnostics.check_period {
-        builder = builder.check_period(period);
-    }
-    builder = builder.leader_zone(&settings.leader_zone).spread_leaders(settings.spread_leaders);
-    if settings.has_node_id {
-        builder = builder.node_id(settings.node_id);
-    }
-    if settings.is_list_plain {
-        builder = builder.member_addresses(settings.members.iter().map(|(_, address)| address));
-    }
-    let etcd =
-        settings.etcd_credentials.certificates()?.into_iter().fold(settings.etcd.clone(), kontiki::EtcdOptions::certificates);
-    let ServerSettings { snapshot_rate, disk_reserve, leave_timeout, .. } = settings;
-    let options = NodeOptions { security, etcd, ..options(settings) };
-    if options.raft != RaftOptions::default() {
-        let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = options.raft;
+    let leave_timeout = settings.leave_timeout;
+    if settings.raft != RaftOptions::default() {
+        let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = settings.raft;
         tracing::info!(
             "the heartbeat interval is {heartbeat_ms} ms, and the election timeout {election_min_ms} to {election_max_ms} ms; use the same --heartbeat on every node"
         );
-    }
-    *builder.options() = options.clone();
-    if let Some(bytes_per_second) = snapshot_rate {
-        builder = builder.snapshot_rate(bytes_per_second);
-    }
-    if let Some(bytes) = disk_reserve {
-        builder = builder.disk_reserve(bytes);
     }
 
     let (node, scheduler, name) = loop {
@@ -241,13 +231,13 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
                 return Ok(());
             }
         };
-        serve_console(&node, &options, &console_hosts);
+        serve_console(&node, settings.http.as_deref(), &settings.console_hosts);
         bad_settings.iter().for_each(|problem| node.note_problem(problem.clone()));
 
         let scheduler = backups.start(&node, retention)?;
         let settled = tokio::spawn(ignored_settings::settled(
             node.client(),
-            Given { replicas, split_keys: is_partitioned.then(|| options.cuts()) },
+            Given { replicas, split_keys: is_partitioned.then(|| builder.options().cuts()) },
         ));
 
         let lost = tokio::select! {

@@ -4,7 +4,7 @@
 //! ```text
 //!   wall clock ─┐
 //!   seed ───────┤
-//!   Dial ───────┼──> Env ──> Node::start_in(env, options)
+//!   Dial ───────┼──> Env ──> NodeBuilder::start_in(env)
 //!   Listen ─────┤
 //!   DataDirs ───┤     (timers use tokio's clock, which a simulation pauses)
 //!   Exec ───────┘

@@ -20,20 +20,15 @@ const BYTES_PER_CALL: usize = 64 * 1024;
 /// of the reserved part.
 const BYTES_PER_JOB: usize = 32 * MIB;
 
-/// The memory settings of a `NodeBuilder`.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct MemorySettings {
-    pub(crate) budget_bytes: Option<usize>,
-    pub(crate) cache_bytes: Option<usize>,
-    pub(crate) background_jobs: Option<u32>,
-    /// Whether the caller supplied the engine's options as a whole. If not, only the options that differ from their defaults
-    /// count as set explicitly.
-    pub(crate) is_engine_given: bool,
-    /// The same for the limits of admission.
-    pub(crate) is_admission_given: bool,
+/// The sizes that depend on the memory budget.
+pub(crate) struct Memory {
+    pub(crate) engine: RocksOptions,
+    pub(crate) admission: AdmissionOptions,
+    /// `None` if there is no budget.
+    pub(crate) shares: Option<Shares>,
 }
 
-/// The shares of the memory budget that have no field in [`NodeOptions`].
+/// The shares of the memory budget that no option sets.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shares {
     pub(crate) row_cache_bytes: usize,
@@ -45,14 +40,14 @@ pub(crate) struct Shares {
     pub(crate) range_bytes: usize,
 }
 
-impl MemorySettings {
-    /// Derives the options that were not set explicitly from the memory budget, and returns the shares that are not options.
-    /// Returns `None` if there is no budget.
-    pub(crate) fn apply(self, options: &mut NodeOptions) -> Result<Option<Shares>, Error> {
-        let NodeOptions { engine, admission, .. } = options;
-        engine.block_cache_bytes = self.cache_bytes.unwrap_or(engine.block_cache_bytes);
-        engine.background_jobs_max = self.background_jobs.unwrap_or(engine.background_jobs_max);
-        let Some(budget) = self.budget_bytes else { return Ok(None) };
+impl Memory {
+    /// Takes the options that are set, and derives the others from the memory budget.
+    pub(crate) fn of(options: &NodeOptions) -> Result<Self, Error> {
+        let mut engine = options.engine.clone().unwrap_or_default();
+        let mut admission = options.admission.clone().unwrap_or_default();
+        engine.block_cache_bytes = options.cache_bytes.unwrap_or(engine.block_cache_bytes);
+        engine.background_jobs_max = options.background_jobs.unwrap_or(engine.background_jobs_max);
+        let Some(budget) = options.memory_bytes else { return Ok(Self { engine, admission, shares: None }) };
         if budget < MEMORY_BYTES_MIN {
             let why = format!("memory is {budget} bytes, too little for a node; give at least {} MiB", MEMORY_BYTES_MIN / MIB);
             return Err(Error::new(ErrorKind::Config, why));
@@ -68,35 +63,31 @@ impl MemorySettings {
             range_bytes: budget / 2,
         };
 
-        let usual = RocksOptions::default();
         let memtables = engine.memtables_max.max(2) as usize;
-        if !self.is_engine_given {
-            if self.cache_bytes.is_none() && engine.block_cache_bytes == usual.block_cache_bytes {
-                engine.block_cache_bytes = cache_share;
-            }
-            lower(&mut engine.memtable_bytes, usual.memtable_bytes, divided / 4 / memtables);
-            self.fit_jobs(engine, usual.background_jobs_max, budget);
+        if options.engine.is_none() {
+            engine.block_cache_bytes = options.cache_bytes.unwrap_or(cache_share);
+            engine.memtable_bytes = engine.memtable_bytes.min(divided / 4 / memtables);
+            engine.background_jobs_max = options.background_jobs.unwrap_or(engine.background_jobs_max.min(jobs_within(budget)));
         }
         if engine.block_cache_bytes.saturating_add(engine.memtable_bytes.saturating_mul(memtables)) > cache_share + divided / 4 {
             tracing::warn!("the cache and the memtables are set above their share of the memory budget; the node may exceed it");
         }
 
-        if !self.is_admission_given {
-            let usual = AdmissionOptions::default();
-            lower(&mut admission.write_bytes_max, usual.write_bytes_max, (divided / 8).max(REQUEST_BYTES_MAX));
-            lower(&mut admission.scans_max, usual.scans_max, shares.response_bytes / SCAN_PAGE_BYTES_MAX as usize);
-            lower(&mut admission.reads_max, usual.reads_max, divided / BYTES_PER_CALL);
-            lower(&mut admission.forwards_max, usual.forwards_max, divided / BYTES_PER_CALL);
+        if options.admission.is_none() {
+            admission = AdmissionOptions {
+                reads_max: admission.reads_max.min(divided / BYTES_PER_CALL),
+                scans_max: admission.scans_max.min(shares.response_bytes / SCAN_PAGE_BYTES_MAX as usize),
+                write_bytes_max: admission.write_bytes_max.min((divided / 8).max(REQUEST_BYTES_MAX)),
+                forwards_max: admission.forwards_max.min(divided / BYTES_PER_CALL),
+            };
         }
-        Ok(Some(shares))
+        Ok(Self { engine, admission, shares: Some(shares) })
     }
+}
 
-    /// Caps the default number of background threads, which follows the cores, at what the budget can afford.
-    fn fit_jobs(self, engine: &mut RocksOptions, default: u32, budget: usize) {
-        if self.background_jobs.is_none() && engine.background_jobs_max == default {
-            engine.background_jobs_max = default.min(u32::try_from(budget / BYTES_PER_JOB).unwrap_or(u32::MAX));
-        }
-    }
+/// Returns the number of background threads that a budget can afford. Their default follows the cores.
+fn jobs_within(budget: usize) -> u32 {
+    u32::try_from(budget / BYTES_PER_JOB).unwrap_or(u32::MAX)
 }
 
 /// Returns the part of the budget that is set aside before the shares are computed. It is at most half, because the smallest
@@ -105,68 +96,54 @@ fn reserved(budget: usize) -> usize {
     RESERVED_BYTES.min(budget / 2)
 }
 
-/// Caps an option at its share of the budget, unless it was changed from its default.
-fn lower(option: &mut usize, default: usize, share: usize) {
-    if *option == default {
-        *option = share.min(default);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn within(budget_bytes: usize) -> MemorySettings {
-        MemorySettings { budget_bytes: Some(budget_bytes), ..MemorySettings::default() }
-    }
-
-    fn lone() -> NodeOptions {
-        NodeOptions { data_dir: "d".into(), ..NodeOptions::default() }
+    fn within(budget_bytes: usize) -> NodeOptions {
+        NodeOptions { memory_bytes: Some(budget_bytes), ..NodeOptions::default() }
     }
 
     #[test]
     fn the_shares_of_any_budget_are_valid_and_fit_into_it() {
         for budget in (0..20).map(|power| MEMORY_BYTES_MIN << power).chain([777 * MIB + 1, usize::MAX]) {
-            let mut options = lone();
-            let shares = within(budget).apply(&mut options).expect("enough").expect("a budget");
-            options.check().expect("valid");
-            let engine = options.engine.block_cache_bytes + 3 * options.engine.memtable_bytes;
+            let Memory { engine, admission, shares } = Memory::of(&within(budget)).expect("enough");
+            let shares = shares.expect("a budget");
+            admission.check().expect("valid");
+            let engine = engine.block_cache_bytes + 3 * engine.memtable_bytes;
             // The journals and the runs of deleted keys each take a quarter as much as the row cache.
             let caches = shares.row_cache_bytes / 2 * 3 + shares.log_cache_bytes + shares.event_buffer_bytes;
             // The pool for control requests adds a quarter of `write_bytes_max`. A response exists in up to three forms while it
             // is sent.
-            let calls = options.admission.write_bytes_max / 4 * 5 + 3 * shares.response_bytes;
-            assert!(reserved(budget) + engine + caches + calls <= budget, "{budget}: {options:?} {shares:?}");
+            let calls = admission.write_bytes_max / 4 * 5 + 3 * shares.response_bytes;
+            assert!(reserved(budget) + engine + caches + calls <= budget, "{budget}: {engine} {admission:?} {shares:?}");
         }
     }
 
     #[test]
     fn a_small_budget_caps_the_background_threads_of_a_large_machine_unless_they_are_set() {
-        let jobs = |background_jobs, budget| {
-            let mut engine = RocksOptions { background_jobs_max: 16, ..RocksOptions::default() };
-            MemorySettings { background_jobs, ..within(budget) }.fit_jobs(&mut engine, 16, budget);
-            engine.background_jobs_max
+        let jobs = |background_jobs| {
+            Memory::of(&NodeOptions { background_jobs, ..within(128 * MIB) }).expect("valid").engine.background_jobs_max
         };
-        assert_eq!([jobs(None, 128 * MIB), jobs(None, 512 * MIB), jobs(Some(16), 128 * MIB)], [4, 16, 16]);
+        assert_eq!([jobs_within(128 * MIB), jobs_within(512 * MIB)], [4, 16]);
+        assert_eq!([jobs(None), jobs(Some(16))], [RocksOptions::default().background_jobs_max.min(4), 16]);
     }
 
     #[test]
     fn without_a_budget_the_defaults_stay() {
-        let mut options = lone();
-        assert!(MemorySettings::default().apply(&mut options).expect("valid").is_none());
-        assert_eq!((options.engine, options.admission), (RocksOptions::default(), AdmissionOptions::default()));
+        let Memory { engine, admission, shares } = Memory::of(&NodeOptions::default()).expect("valid");
+        assert!(shares.is_none());
+        assert_eq!((engine, admission), (RocksOptions::default(), AdmissionOptions::default()));
     }
 
     #[test]
-    fn explicit_options_win_even_if_they_equal_the_defaults() {
-        let mut options = lone();
-        options.admission.write_bytes_max = 100 * MIB;
-        MemorySettings { cache_bytes: Some(128 * MIB), ..within(256 * MIB) }.apply(&mut options).expect("valid");
-        let sizes = [options.engine.block_cache_bytes, options.engine.memtable_bytes, options.admission.write_bytes_max];
-        assert_eq!(sizes, [128 * MIB, 12 * MIB, 100 * MIB]);
+    fn options_that_are_set_win_even_if_they_equal_the_defaults() {
+        let admission = Some(AdmissionOptions::default());
+        let memory = Memory::of(&NodeOptions { cache_bytes: Some(128 * MIB), admission, ..within(256 * MIB) }).expect("valid");
+        let sizes = [memory.engine.block_cache_bytes, memory.engine.memtable_bytes, memory.admission.write_bytes_max];
+        assert_eq!(sizes, [128 * MIB, 12 * MIB, 128 * MIB]);
 
-        let mut options = lone();
-        MemorySettings { is_engine_given: true, ..within(256 * MIB) }.apply(&mut options).expect("valid");
-        assert_eq!((options.engine, options.admission.write_bytes_max), (RocksOptions::default(), 18 * MIB));
+        let memory = Memory::of(&NodeOptions { engine: Some(RocksOptions::default()), ..within(256 * MIB) }).expect("valid");
+        assert_eq!((memory.engine, memory.admission.write_bytes_max), (RocksOptions::default(), 18 * MIB));
     }
 }

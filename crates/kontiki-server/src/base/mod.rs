@@ -5,7 +5,6 @@ pub(crate) mod blocking;
 pub(crate) mod counted_exec;
 pub mod env;
 pub(crate) mod etcd;
-pub(crate) mod explicit;
 pub(crate) mod layout;
 pub(crate) mod memory;
 pub(crate) mod options;

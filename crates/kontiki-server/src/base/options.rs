@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_client::Dial;
 use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
 use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
@@ -13,11 +15,12 @@ use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
 use kontiki_types::partition::even_boundaries;
 use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId};
 
-use crate::base::etcd::EtcdOptions;
+use crate::base::env::threads::Threads;
+use crate::base::etcd::{EtcdOptions, WriteSnapshot};
 use crate::base::security::SecurityOptions;
 
 /// The listen address that stands for any free port on loopback.
-pub const LISTEN_ANYWHERE: &str = "127.0.0.1:0";
+pub(crate) const LISTEN_ANYWHERE: &str = "127.0.0.1:0";
 /// The default name of a new cluster.
 pub(crate) const DEFAULT_CLUSTER_NAME: &str = "kontiki";
 /// The maximum length of a cluster name, which is used as a label in logs and metrics.
@@ -29,79 +32,65 @@ const AT_ONCE_MAX: usize = 1 << 20;
 /// The smallest allowed value of `dead_after`.
 const DEAD_AFTER_MIN: Duration = Duration::from_secs(1);
 
-/// The settings of one node. `NodeOptions { data_dir, ..NodeOptions::default() }` is a single node that serves its own
-/// process.
+/// What a [`NodeBuilder`](crate::NodeBuilder) has been given. Its methods describe the fields, and only they set them. Where a size
+/// is `None`, the node fits it to its memory budget, its volume or its load.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "the builder's methods describe the fields")]
 pub struct NodeOptions {
-    /// The directory that holds all of this node's data. Required. It is created if it is missing, and only one process can
-    /// use it at a time.
     pub data_dir: PathBuf,
-    /// The id of this node in its cluster, starting at 1. A node that lost its disk rejoins under a new id. Default 1. A node
-    /// that is started through `NodeBuilder` needs no id, because it finds itself in `members` by its address.
     pub node_id: NodeId,
-    /// The cluster's name, the same on all members. A data directory with a different name is refused. Default: empty,
-    /// which adopts the name from the data directory or from the cluster being joined. A new cluster is then called
-    /// `kontiki`.
+    pub(crate) naming: Naming,
+    /// Empty to adopt the name of the directory or of the cluster.
     pub cluster_name: String,
-    /// The `host:port` on which to serve gRPC to clients and peers. Port 0 selects any free port and is only for a single
-    /// node. An address that other machines can reach needs [`NodeOptions::security`]. With the prefix `https://`, the node
-    /// neither accepts nor makes gRPC connections without TLS. Default: empty, which opens no port. The node then serves only its
-    /// own process, and must be the only member.
+    /// Empty for no port.
     pub listen: String,
-    /// The address at which others reach this node, if it differs from its member address (or, for a single node, from
-    /// `listen`).
     pub advertise: Option<String>,
-    /// The `host:port` on which to serve `/metrics`, `/livez` and `/readyz` over HTTP. Port 0 selects any free port.
-    /// Default: disabled. With the prefix `https://`, the port refuses plaintext.
     pub http_listen: Option<String>,
-    /// The founding members of the cluster and their addresses, including this node. All of them must be given the same list. On
-    /// later starts, the list supplies the members' current addresses and may be omitted, because the data directory remembers
-    /// them. An empty list creates a single-node cluster.
     pub members: Vec<(NodeId, String)>,
-    /// Addresses of nodes in an existing cluster. A node with a new directory joins that cluster and is assigned its id. On
-    /// later starts the list is optional, and is used to find members that have moved. Default: none.
     pub join: Vec<String>,
-    /// The node's failure domain, such as a rack or data centre. The replicas of a partition are placed in different zones
-    /// where possible. Default: none.
     pub zone: String,
-    /// The number of replicas per partition, once there are enough nodes. An even number is rounded down to an odd one.
-    /// Used only when the cluster is created; `Client::set_replicas` changes it later. Default 3.
+    pub leader_zone: String,
+    pub spreads_leaders: Option<bool>,
     pub replicas: u32,
-    /// A node that has not responded for this long is considered dead until it returns, and its replicas are rebuilt on
-    /// other nodes. Default 10 min.
     pub dead_after: Duration,
-    /// The number of partitions that a new cluster starts with. Ignored later. Default 1.
     pub partitions: u32,
-    /// Explicit split keys, as an alternative to `partitions`: sorted user keys. `n` boundaries make `n + 1` partitions.
-    /// Default: evenly spaced.
     pub boundaries: Vec<Bytes>,
-    /// Raft timers; the same on all members.
-    pub raft: RaftOptions,
-    /// How the Raft log is divided into segments.
-    pub log: LogOptions,
-    /// How much of the Raft log is kept. Each node trims at its own threshold, between 50% and 100% of `bytes_per_group` and
-    /// `node_bytes`, so that the nodes do not all trim at once. If this option is left at its default, extra log is kept so that
-    /// a node that is down can catch up. With any other value, no extra log is kept for such a node.
-    pub log_retention: LogRetention,
-    /// How long old versions of the keys can be read.
-    pub history: HistoryOptions,
-    /// Limits on the snapshots that catch up replicas.
-    pub snapshots: SnapshotOptions,
-    /// How much memory and how many threads the storage engine takes.
-    pub engine: RocksOptions,
-    /// Limits on concurrent requests.
-    pub admission: AdmissionOptions,
-    /// Whether the node that leads the system partition places leaders, spreads replicas, replaces missing replicas, and
-    /// splits and merges partitions. Default true.
+    pub inherits_split_keys: bool,
     pub balance: bool,
-    /// The highest cluster level that this node lets its cluster reach. While any node holds the level down, all nodes can
-    /// be rolled back to the previous version of the program, and the features of higher levels are unavailable. Default:
-    /// the highest level that the program supports.
     pub level_max: Level,
-    /// Encryption and access control.
+    pub raft: RaftOptions,
+    pub history: HistoryOptions,
+    pub slow_call: Option<Duration>,
+    pub check_period: Option<Duration>,
+
+    pub memory_bytes: Option<usize>,
+    pub cache_bytes: Option<usize>,
+    pub background_jobs: Option<u32>,
+    pub engine: Option<RocksOptions>,
+    pub admission: Option<AdmissionOptions>,
+    pub(crate) threads: Threads,
+
+    pub log: Option<LogOptions>,
+    pub log_retention: Option<LogRetention>,
+    pub snapshots: SnapshotOptions,
+    pub snapshot_rate: Option<u64>,
+    pub disk_reserve: Option<u64>,
+
     pub security: SecurityOptions,
-    /// The etcd front end.
     pub etcd: EtcdOptions,
+    #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the port of etcd serves snapshots"))]
+    pub(crate) etcd_snapshots: Option<WriteSnapshot>,
+    pub(crate) version: Option<&'static str>,
+    pub(crate) dial: Option<fn() -> Arc<dyn Dial>>,
+}
+
+/// How a node is told which member it is.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Naming {
+    /// Whether the node was given no id.
+    pub(crate) finds_itself: bool,
+    /// Whether the members were given without ids.
+    pub(crate) is_list_plain: bool,
 }
 
 /// Limits on a node's concurrent requests. A request beyond them is rejected immediately with `Overloaded`.
@@ -119,7 +108,7 @@ pub struct AdmissionOptions {
 }
 
 /// Checks the value of an option that names a zone.
-pub(crate) fn check_zone(option: &str, zone: &str) -> Result<(), Error> {
+fn check_zone(option: &str, zone: &str) -> Result<(), Error> {
     if zone.len() > ZONE_BYTES_MAX {
         return Err(config(format!("{option} has {} bytes; give it at most {ZONE_BYTES_MAX}", zone.len())));
     }
@@ -139,11 +128,29 @@ impl Default for AdmissionOptions {
     }
 }
 
+impl AdmissionOptions {
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let Self { reads_max, scans_max, write_bytes_max, forwards_max } = *self;
+        let counts = [("reads_max", reads_max), ("scans_max", scans_max), ("forwards_max", forwards_max)];
+        if let Some((name, count)) = counts.iter().find(|(_, count)| !(1..=AT_ONCE_MAX).contains(count)) {
+            return Err(config(format!("admission.{name} is {count}; give 1 (with 0 nothing would be served) to {AT_ONCE_MAX}")));
+        }
+        // The largest request must fit, and the semaphore counts in 32 bits.
+        if !(limits::REQUEST_BYTES_MAX..=1 << 29).contains(&write_bytes_max) {
+            let least = limits::REQUEST_BYTES_MAX;
+            let most = 1 << 29;
+            return Err(config(format!("admission.write_bytes_max is {write_bytes_max}; give {least} (one request) to {most}")));
+        }
+        Ok(())
+    }
+}
+
 impl Default for NodeOptions {
     fn default() -> Self {
         Self {
             data_dir: PathBuf::new(),
             node_id: NodeId(1),
+            naming: Naming { finds_itself: true, is_list_plain: false },
             cluster_name: String::new(),
             listen: String::new(),
             advertise: None,
@@ -151,21 +158,35 @@ impl Default for NodeOptions {
             members: Vec::new(),
             join: Vec::new(),
             zone: String::new(),
+            leader_zone: String::new(),
+            spreads_leaders: None,
             replicas: 3,
             dead_after: Duration::from_secs(600),
             partitions: 1,
             boundaries: Vec::new(),
-            raft: RaftOptions::default(),
-            log: LogOptions::default(),
-            log_retention: LogRetention::default(),
-            history: HistoryOptions::default(),
-            snapshots: SnapshotOptions::default(),
-            engine: RocksOptions::default(),
-            admission: AdmissionOptions::default(),
+            inherits_split_keys: false,
             balance: true,
             level_max: Level::NEWEST,
+            raft: RaftOptions::default(),
+            history: HistoryOptions::default(),
+            slow_call: None,
+            check_period: None,
+            memory_bytes: None,
+            cache_bytes: None,
+            background_jobs: None,
+            engine: None,
+            admission: None,
+            threads: Threads::default(),
+            log: None,
+            log_retention: None,
+            snapshots: SnapshotOptions::default(),
+            snapshot_rate: None,
+            disk_reserve: None,
             security: SecurityOptions::default(),
             etcd: EtcdOptions::default(),
+            etcd_snapshots: None,
+            version: None,
+            dial: None,
         }
     }
 }
@@ -173,7 +194,7 @@ impl Default for NodeOptions {
 impl NodeOptions {
     /// Checks everything that can be checked without touching disk or network. Each error names the option, its value,
     /// and what to do (`ErrorKind::Config`).
-    pub fn check(&self) -> Result<(), Error> {
+    pub(crate) fn check(&self) -> Result<(), Error> {
         if self.data_dir.as_os_str().is_empty() {
             return Err(config("data_dir is not set; give the directory that holds this node's data"));
         }
@@ -192,7 +213,7 @@ impl NodeOptions {
         self.check_members()?;
         self.check_place()?;
         self.check_partitions()?;
-        self.check_admission()?;
+        self.admission.as_ref().map_or(Ok(()), AdmissionOptions::check)?;
         if !(Level::FIRST..=Level::NEWEST).contains(&self.level_max) {
             let first = Level::FIRST;
             let newest = Level::NEWEST;
@@ -201,10 +222,19 @@ impl NodeOptions {
 
         self.security.check()?;
         self.etcd.check(self.security.has_credentials())?;
-        self.log_retention.check()?;
+        self.log_retention.as_ref().map_or(Ok(()), LogRetention::check)?;
         self.history.check()?;
-        self.snapshots.check()?;
+        self.given_snapshots().check()?;
         self.raft.check()
+    }
+
+    /// Returns the options of snapshots, with the rate and the reserve that were set.
+    pub(crate) fn given_snapshots(&self) -> SnapshotOptions {
+        SnapshotOptions {
+            bytes_per_second: self.snapshot_rate.unwrap_or(self.snapshots.bytes_per_second),
+            disk_reserve_bytes: self.disk_reserve.unwrap_or(self.snapshots.disk_reserve_bytes),
+            ..self.snapshots.clone()
+        }
     }
 
     /// Whether the node opens a gRPC port.
@@ -303,6 +333,7 @@ impl NodeOptions {
         }
         self.join.iter().try_for_each(|address| reachable("join", address))?;
         check_zone("zone", &self.zone)?;
+        check_zone("leader_zone", &self.leader_zone)?;
         if !(1..=REPLICAS_MAX).contains(&self.replicas) {
             return Err(config(format!("replicas is {}; give 1 to {REPLICAS_MAX}, preferably 3 or 5", self.replicas)));
         }
@@ -345,21 +376,6 @@ impl NodeOptions {
             return Err(config(format!(
                 "boundaries must be in ascending order, but `{first}` comes before `{second}`; sort them, without repeats"
             )));
-        }
-        Ok(())
-    }
-
-    fn check_admission(&self) -> Result<(), Error> {
-        let AdmissionOptions { reads_max, scans_max, write_bytes_max, forwards_max } = self.admission;
-        let counts = [("reads_max", reads_max), ("scans_max", scans_max), ("forwards_max", forwards_max)];
-        if let Some((name, count)) = counts.iter().find(|(_, count)| !(1..=AT_ONCE_MAX).contains(count)) {
-            return Err(config(format!("admission.{name} is {count}; give 1 (with 0 nothing would be served) to {AT_ONCE_MAX}")));
-        }
-        // The largest request must fit, and the semaphore counts in 32 bits.
-        if !(limits::REQUEST_BYTES_MAX..=1 << 29).contains(&write_bytes_max) {
-            let least = limits::REQUEST_BYTES_MAX;
-            let most = 1 << 29;
-            return Err(config(format!("admission.write_bytes_max is {write_bytes_max}; give {least} (one request) to {most}")));
         }
         Ok(())
     }

@@ -1,6 +1,8 @@
 //! Fits a node's use of disk space to the size of its volume. The defaults assume gigabytes: the log alone may take one.
 
-use super::explicit::Explicit;
+use kontiki_raft::{LogRetention, SnapshotOptions};
+use kontiki_storage::log::LogOptions;
+
 use super::options::NodeOptions;
 
 const MIB: u64 = 1 << 20;
@@ -11,22 +13,37 @@ const RESERVE_BYTES_MAX: u64 = 2048 * MIB;
 /// The room above the reserve that even a small store should have, if its volume is large enough.
 const WARNING_BYTES_SMALL: u64 = 5120 * MIB;
 
-/// Lowers the sizes that a volume of `bytes` cannot afford. The log's sizes and the reserve stay if they are set. A
-/// memtable is always capped, because its flush must fit into the reserve.
-pub(crate) fn fit(options: &mut NodeOptions, explicit: Explicit, bytes: u64) {
-    let usual = NodeOptions::default();
+/// The options that depend on the size of the volume.
+pub(crate) struct Fitted {
+    pub(crate) log: LogOptions,
+    pub(crate) log_retention: LogRetention,
+    pub(crate) snapshots: SnapshotOptions,
+    /// This caps even a memtable whose size is set, because its flush must fit into the reserve.
+    pub(crate) memtable_bytes_max: usize,
+}
+
+/// Returns the options that are set, and for the others the defaults, lowered to what a volume of `bytes` can afford.
+pub(crate) fn fit(options: &NodeOptions, bytes: u64) -> Fitted {
     let share = |parts: u64| (bytes / parts).max(MIB) / MIB * MIB;
-    for (size, usual, is_explicit, parts) in [
-        (&mut options.log.segment_bytes, usual.log.segment_bytes, explicit.log, 64),
-        (&mut options.log_retention.bytes_per_group, usual.log_retention.bytes_per_group, explicit.log_retention, 32),
-        (&mut options.log_retention.node_bytes, usual.log_retention.node_bytes, explicit.log_retention, 8),
-        (&mut options.snapshots.disk_reserve_bytes, usual.snapshots.disk_reserve_bytes, explicit.disk_reserve, 4),
-    ] {
-        if !is_explicit && *size == usual {
-            *size = usual.min(share(parts));
+
+    let log = options.log.clone().unwrap_or_else(|| {
+        let usual = LogOptions::default();
+        LogOptions { segment_bytes: usual.segment_bytes.min(share(64)), ..usual }
+    });
+    let log_retention = options.log_retention.clone().unwrap_or_else(|| {
+        let usual = LogRetention::default();
+        LogRetention {
+            bytes_per_group: usual.bytes_per_group.min(share(32)),
+            node_bytes: usual.node_bytes.min(share(8)),
+            ..usual
         }
+    });
+    let mut snapshots = options.given_snapshots();
+    if options.disk_reserve.is_none() {
+        snapshots.disk_reserve_bytes = snapshots.disk_reserve_bytes.min(share(4));
     }
-    options.engine.memtable_bytes = options.engine.memtable_bytes.min(usize::try_from(share(64)).unwrap_or(usize::MAX));
+
+    Fitted { log, log_retention, snapshots, memtable_bytes_max: usize::try_from(share(64)).unwrap_or(usize::MAX) }
 }
 
 /// Returns the space that must stay free for the log and for compactions, without which not even a delete frees anything. No

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::base::env::Env;
 use crate::base::env::threads::OwnRuntime;
+use crate::base::memory::Memory;
 use crate::base::options::NodeOptions;
 use crate::cluster::peers::failure_detector;
 use crate::cluster::replicas::replica;
@@ -24,7 +25,7 @@ use crate::services::http::Probes;
 use crate::start::handoff::Handoff;
 use crate::start::loops::{AuditRows, Clients, Loops};
 use crate::start::running::{Ground, Running};
-use crate::start::site::{BuilderOptions, Member, Ports, Settings};
+use crate::start::site::{Member, Ports, Settings};
 use crate::start::sockets::{Sockets, acceptor};
 use crate::start::upkeep;
 use crate::state::admission::Admission;
@@ -69,13 +70,8 @@ struct Links {
 /// Starts a node on the current runtime, which is `own` unless the node shares the host's.
 ///
 /// The ports come first because a port in use is the most common mistake, and must not leave a partly initialized directory behind.
-pub(super) async fn assemble(
-    env: Env,
-    options: NodeOptions,
-    more: BuilderOptions,
-    own: Option<OwnRuntime>,
-) -> Result<Assembled, Error> {
-    let mut settings = Settings::check(env, options, more)?;
+pub(super) async fn assemble(env: Env, options: NodeOptions, own: Option<OwnRuntime>) -> Result<Assembled, Error> {
+    let mut settings = Settings::check(env, options)?;
     let mut ports = Ports::open(&settings).await?;
     let member = Member::establish(&mut settings, &mut ports).await?;
     let (ended, ended_connections) = mpsc::channel(failure_detector::DISCONNECTS_WAITING_MAX);
@@ -105,7 +101,7 @@ pub(super) async fn assemble(
 
 /// Opens the engine, the log and the replicas, with their transport. `ended` receives the peer of each connection that closes.
 async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender<NodeId>) -> Result<(Links, Ground), Error> {
-    let Settings { env, options, shares, .. } = settings;
+    let Settings { env, options, memory: Memory { shares, .. }, .. } = settings;
     let Member { dir, identity, addr, last_members, level, lineage, had_log, .. } = member;
     let map = Arc::new(MapCopy::new(identity.members_now(addr, options)).with(last_members).with(&identity.members));
     let (changed, changes) = watch::channel(0);
@@ -130,7 +126,7 @@ async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender
 
 /// Creates the state that all loops and services share.
 fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Links, ground: &Ground) -> (ThisNode, AuditRows) {
-    let Settings { env, options, more, shares, .. } = settings;
+    let Settings { env, options, memory: Memory { admission, shares, .. }, .. } = settings;
     let event_buffer_bytes = shares.map_or(TAIL_BYTES_MAX, |shares| shares.event_buffer_bytes);
     let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
     let disk = Disk::new(&member.dir, ground.groups.watched_exec());
@@ -146,7 +142,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         is_new: !member.had_log,
         zone: options.zone.clone(),
         lineage: member.lineage.clone(),
-        version: more.version.unwrap_or(env!("CARGO_PKG_VERSION")),
+        version: options.version.unwrap_or(env!("CARGO_PKG_VERSION")),
         at: Instant::now(),
     };
     let own =
@@ -170,11 +166,11 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         access: member.access.clone(),
         wall_ms: env.wall_ms.clone(),
         audit,
-        admission: Arc::new(Admission::new(options.admission.clone())),
-        buffers: shares.map(|shares| Arc::new(Buffers::new(options.admission.write_bytes_max, shares.response_bytes))),
+        admission: Arc::new(Admission::new(admission.clone())),
+        buffers: shares.map(|shares| Arc::new(Buffers::new(admission.write_bytes_max, shares.response_bytes))),
         feeds: Feeds::new(Duration::from_millis(options.history.retention_ms), event_buffer_bytes),
         metrics,
-        slow_calls: SlowCalls::new(more.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
+        slow_calls: SlowCalls::new(options.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
         stopping: ports.stopping.clone(),
         aborting: ports.aborting.clone(),
         loops,
@@ -273,8 +269,14 @@ impl Assembled {
         let places = sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(!sockets.etcd.is_empty()));
         #[cfg(feature = "etcd")]
         if !sockets.etcd.is_empty() {
-            let front =
-                super::etcd::start(&settings.env, options, this, client, settings.more.etcd_snapshots, (sockets.etcd, places))?;
+            let front = super::etcd::start(
+                &settings.env,
+                options,
+                this,
+                client,
+                settings.options.etcd_snapshots,
+                (sockets.etcd, places),
+            )?;
             self.run([this.loops.spawn("serving etcd's API", front)]);
         }
 

@@ -6,23 +6,22 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use kontiki_client::Dial;
-use kontiki_raft::{LogRetention, RaftOptions};
+use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
 use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
 use kontiki_tls::{Certificates, Secret};
-use kontiki_types::{Bytes, Error, Level, NodeId};
+use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId};
 
 use crate::base::env::threads::Threads;
+use crate::base::etcd::EtcdOptions;
 use crate::base::options::{AdmissionOptions, NodeOptions};
-use crate::start::member_list::Naming;
 use crate::start::node::Node;
-use crate::start::site::BuilderOptions;
 
 impl Node {
     /// Opens a single-node store in `data_dir`, and creates the directory if it is missing. The node listens on no port, so
     /// only this process can reach it, through [`Node::client`].
     ///
-    /// This is short for `Node::builder(data_dir).start()`, and fails like [`Node::start`]. To grow the store
+    /// This is short for `Node::builder(data_dir).start()`, and fails like [`NodeBuilder::start`]. To grow the store
     /// into a cluster, start the same directory with [`NodeBuilder::listen`], and let other nodes [`NodeBuilder::join`] it.
     /// From then on, `open` fails with `ErrorKind::Config`.
     pub async fn open(data_dir: impl Into<PathBuf>) -> Result<Self, Error> {
@@ -33,18 +32,17 @@ impl Node {
     /// serves this process, and listens on no port.
     pub fn builder(data_dir: impl Into<PathBuf>) -> NodeBuilder {
         let options = NodeOptions { data_dir: data_dir.into(), ..NodeOptions::default() };
-        let naming = Naming { finds_itself: true, is_list_plain: false };
-        NodeBuilder { options, more: BuilderOptions { naming, ..BuilderOptions::default() } }
+        NodeBuilder { options, is_listen_empty: false }
     }
 }
 
-/// The settings of a node that is about to start. Each one is documented on the field of [`NodeOptions`] with the same
-/// name.
+/// The settings of a node that is about to start.
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
     options: NodeOptions,
-    more: BuilderOptions,
+    /// An empty address is refused at the start, because an unset variable would otherwise silently close the port.
+    is_listen_empty: bool,
 }
 
 impl NodeBuilder {
@@ -52,21 +50,23 @@ impl NodeBuilder {
     /// address.
     pub fn node_id(mut self, id: impl Into<NodeId>) -> Self {
         self.options.node_id = id.into();
-        self.more.naming.finds_itself = false;
+        self.options.naming.finds_itself = false;
         self
     }
 
-    /// The cluster's name, the same on all members.
+    /// The cluster's name, the same on all members. A data directory with another name is refused. By default, the node adopts the
+    /// name of its directory or of the cluster that it joins, and a new cluster is called `kontiki`.
     pub fn cluster_name(mut self, name: impl Into<String>) -> Self {
         self.options.cluster_name = name.into();
         self
     }
 
     /// Where to serve gRPC, `host:port`. An address that other machines can reach needs a [secret](NodeBuilder::secret),
-    /// [certificates](NodeBuilder::certificates) or [`NodeBuilder::insecure`]. Default: no port.
+    /// [certificates](NodeBuilder::certificates) or [`NodeBuilder::insecure`]. Port 0 selects any free port, and is only for a
+    /// single node. With the prefix `https://`, the node neither accepts nor makes gRPC connections without TLS. Default: no port.
     pub fn listen(mut self, addr: impl Into<String>) -> Self {
         self.options.listen = addr.into();
-        self.more.explicit.listen = true;
+        self.is_listen_empty = self.options.listen.is_empty();
         self
     }
 
@@ -78,7 +78,7 @@ impl NodeBuilder {
     }
 
     /// Where to serve `/metrics`, `/livez` and `/readyz`, `host:port`. An address that other machines can reach needs credentials
-    /// or [`NodeBuilder::http_open`].
+    /// or [`NodeBuilder::http_open`]. With the prefix `https://`, the port refuses plaintext. Default: no port.
     pub fn http(mut self, addr: impl Into<String>) -> Self {
         self.options.http_listen = Some(addr.into());
         self
@@ -96,35 +96,44 @@ impl NodeBuilder {
         self
     }
 
+    /// The settings of the etcd front end. An address from [`NodeBuilder::etcd`] stays, unless they have their own.
+    pub fn etcd_options(mut self, mut etcd: EtcdOptions) -> Self {
+        etcd.listen = etcd.listen.or(self.options.etcd.listen.take());
+        self.options.etcd = etcd;
+        self
+    }
+
     /// Lets etcd clients save snapshots. Pass `kontiki_backup::etcd_snapshot`, which streams a backup of the named namespace as
     /// one file. Without this setting, the node answers `Snapshot` with `UNIMPLEMENTED`.
     pub fn etcd_snapshots(
         mut self,
         write: fn(kontiki_client::Client, String) -> BoxStream<'static, Result<Bytes, Error>>,
     ) -> Self {
-        self.more.etcd_snapshots = Some(write);
+        self.options.etcd_snapshots = Some(write);
         self
     }
 
-    /// The founding members of the cluster. All nodes must be given the same list.
+    /// The founding members of the cluster. All nodes must be given the same list. On later starts, it supplies the
+    /// members' current addresses, and may be omitted.
     ///
     /// Without [`NodeBuilder::node_id`], the node finds itself in the list by the address that it advertises or listens on. A
     /// node that is not listed joins the cluster, and [`NodeBuilder::start`] waits until it has joined. The same settings thus
     /// serve to create the cluster, restart a node, add a node, and replace a lost disk.
     pub fn members<I: Into<NodeId>, A: Into<String>>(mut self, members: impl IntoIterator<Item = (I, A)>) -> Self {
         self.options.members = members.into_iter().map(|(id, addr)| (id.into(), addr.into())).collect();
-        self.more.naming.is_list_plain = false;
+        self.options.naming.is_list_plain = false;
         self
     }
 
     /// Like [`NodeBuilder::members`], but without ids, and in any order. It cannot be combined with [`NodeBuilder::node_id`].
     pub fn member_addresses(self, addrs: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let mut builder = self.members((1..).map(NodeId).zip(addrs));
-        builder.more.naming.is_list_plain = true;
+        builder.options.naming.is_list_plain = true;
         builder
     }
 
-    /// Nodes of an existing cluster (`host:port`), which a node with a new directory joins.
+    /// Nodes of an existing cluster (`host:port`), which a node with a new directory joins. On later starts, they help to find
+    /// members that have moved.
     pub fn join(mut self, addrs: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.join = addrs.into_iter().map(Into::into).collect();
         self
@@ -139,7 +148,7 @@ impl NodeBuilder {
     /// The [zone](NodeBuilder::zone) whose nodes lead the partitions, even when they are busy. A partition without a healthy replica
     /// there is led elsewhere. Give all members the same value. Default: none.
     pub fn leader_zone(mut self, zone: impl Into<String>) -> Self {
-        self.more.leader_zone = zone.into();
+        self.options.leader_zone = zone.into();
         self
     }
 
@@ -148,18 +157,18 @@ impl NodeBuilder {
     /// By default, the leaders of a small cluster stay on one node until it is busy. That saves messages and fsyncs, but a crash of
     /// that node interrupts all their partitions at once.
     pub fn spread_leaders(mut self, always: bool) -> Self {
-        self.more.spreads_leaders = Some(always);
+        self.options.spreads_leaders = Some(always);
         self
     }
 
     /// The number of replicas per partition, once there are enough nodes. Used only when the cluster is created;
-    /// [`Client::set_replicas`](kontiki_client::Client::set_replicas) changes it later.
+    /// [`Client::set_replicas`](kontiki_client::Client::set_replicas) changes it later. An even number is rounded down. Default: 3.
     pub fn replicas(mut self, count: u32) -> Self {
         self.options.replicas = count;
         self
     }
 
-    /// How long a node may be unresponsive before its replicas are rebuilt on other nodes.
+    /// How long a node may be unresponsive before its replicas are rebuilt on other nodes. Default: 10 min.
     pub fn dead_after(mut self, silence: Duration) -> Self {
         self.options.dead_after = silence;
         self
@@ -171,13 +180,26 @@ impl NodeBuilder {
         self
     }
 
-    /// The number of evenly spaced partitions that a new cluster starts with.
+    /// Like [`NodeBuilder::retention`], with the pace at which old versions are removed.
+    pub fn history(mut self, history: HistoryOptions) -> Self {
+        self.options.history = history;
+        self
+    }
+
+    /// Whether the cluster places leaders, spreads and replaces replicas, and splits and merges partitions by itself. Give all
+    /// members the same value. Default: true.
+    pub fn balance(mut self, is_on: bool) -> Self {
+        self.options.balance = is_on;
+        self
+    }
+
+    /// The number of evenly spaced partitions that a new cluster starts with. Default: 1.
     pub fn partitions(mut self, count: u32) -> Self {
         self.options.partitions = count;
         self
     }
 
-    /// Explicit split keys for a new cluster, as an alternative to `partitions`.
+    /// Sorted split keys for a new cluster, as an alternative to `partitions`.
     pub fn boundaries(mut self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
         self.options.boundaries = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
         self
@@ -192,7 +214,7 @@ impl NodeBuilder {
     /// A call that takes this long is logged with its stages, and listed by
     /// [`Client::slow_calls`](kontiki_client::Client::slow_calls). `Duration::MAX` turns that off. Default: 250 ms.
     pub fn slow_call(mut self, threshold: std::time::Duration) -> Self {
-        self.more.slow_call = Some(threshold);
+        self.options.slow_call = Some(threshold);
         self
     }
 
@@ -200,7 +222,7 @@ impl NodeBuilder {
     /// Must be at least a second. `Duration::MAX` turns background checks off, but
     /// [`Client::check_replicas`](kontiki_client::Client::check_replicas) still works. Default: a week.
     pub fn check_period(mut self, period: Duration) -> Self {
-        self.more.check_period = Some(period);
+        self.options.check_period = Some(period);
         self
     }
 
@@ -208,25 +230,24 @@ impl NodeBuilder {
     /// its caches, memtables and buffers derive from it, and large calls that do not fit get `Overloaded`. Nothing is allocated
     /// in advance.
     ///
-    /// Explicit settings win: [`NodeBuilder::engine`], [`NodeBuilder::cache_size`], [`NodeBuilder::admission`], and fields of
-    /// [`NodeOptions`] that differ from their defaults. A memtable never exceeds a 64th of the volume, though.
-    /// Default: no budget, and the fixed sizes of [`NodeOptions`].
+    /// Explicit settings win: [`NodeBuilder::engine`], [`NodeBuilder::cache_size`] and [`NodeBuilder::admission`]. A memtable never
+    /// exceeds a 64th of the volume, though. Default: no budget, and the sizes of [`RocksOptions`] and [`AdmissionOptions`].
     pub fn memory(mut self, bytes: usize) -> Self {
-        self.more.memory.budget_bytes = Some(bytes);
+        self.options.memory_bytes = Some(bytes);
         self
     }
 
     /// The size of the storage engine's block cache in bytes. Overrides the cache size that follows from
     /// [`NodeBuilder::memory`] or [`NodeBuilder::engine`].
     pub fn cache_size(mut self, bytes: usize) -> Self {
-        self.more.memory.cache_bytes = Some(bytes);
+        self.options.cache_bytes = Some(bytes);
         self
     }
 
     /// The number of threads for the storage engine's flushes and compactions, at least 2. By default it is half of the cores,
     /// from 2 to 16, and at most one for each 32 MiB of [`NodeBuilder::memory`]. Overrides [`NodeBuilder::engine`].
     pub fn background_jobs(mut self, count: u32) -> Self {
-        self.more.memory.background_jobs = Some(count);
+        self.options.background_jobs = Some(count);
         self
     }
 
@@ -237,14 +258,14 @@ impl NodeBuilder {
     /// By default, a node gets as many threads as the caller's multi-threaded runtime has workers, and stops when that runtime
     /// shuts down. On a current-thread runtime, the default is [`NodeBuilder::share_runtime`].
     pub fn threads(mut self, count: usize) -> Self {
-        self.more.threads = Threads::Own(count);
+        self.options.threads = Threads::Own(count);
         self
     }
 
     /// Runs the node on the runtime that starts it. That saves calls a change of threads, but every task that computes or blocks
     /// there delays the node, and with it the writes of the whole cluster.
     pub fn share_runtime(mut self) -> Self {
-        self.more.threads = Threads::Shared;
+        self.options.threads = Threads::Shared;
         self
     }
 
@@ -258,45 +279,39 @@ impl NodeBuilder {
 
     /// How much memory and how many threads the storage engine takes.
     pub fn engine(mut self, engine: RocksOptions) -> Self {
-        self.options.engine = engine;
-        self.more.memory.is_engine_given = true;
+        self.options.engine = Some(engine);
         self
     }
 
     /// Limits on concurrent requests. They override those that follow from [`NodeBuilder::memory`].
     pub fn admission(mut self, admission: AdmissionOptions) -> Self {
-        self.options.admission = admission;
-        self.more.memory.is_admission_given = true;
+        self.options.admission = Some(admission);
         self
     }
 
     /// How the Raft log is divided into segments. By default, a segment takes at most a 64th of the volume.
     pub fn log(mut self, log: LogOptions) -> Self {
-        self.options.log = log;
-        self.more.explicit.log = true;
+        self.options.log = Some(log);
         self
     }
 
     /// How much of the Raft log is kept. By default, a node keeps less on a small volume, and more while another node is down.
     pub fn log_retention(mut self, retention: LogRetention) -> Self {
-        self.options.log_retention = retention;
-        self.more.explicit.log_retention = true;
+        self.options.log_retention = Some(retention);
         self
     }
 
     /// The most bytes of snapshots that the node sends in a second, at least 256 KiB. A quarter of it applies while clients write.
     /// Default: 64 MiB, or four times the rate of writes if that is more.
     pub fn snapshot_rate(mut self, bytes_per_second: u64) -> Self {
-        self.options.snapshots.bytes_per_second = bytes_per_second;
-        self.more.explicit.snapshot_rate = true;
+        self.options.snapshot_rate = Some(bytes_per_second);
         self
     }
 
     /// With less free disk space than this, the node receives no snapshots. If set, it also caps the reserve below which writes are
     /// refused. Default: 256 MiB, or a quarter of the volume if that is less.
     pub fn disk_reserve(mut self, bytes: u64) -> Self {
-        self.options.snapshots.disk_reserve_bytes = bytes;
-        self.more.explicit.disk_reserve = true;
+        self.options.disk_reserve = Some(bytes);
         self
     }
 
@@ -319,6 +334,13 @@ impl NodeBuilder {
         self
     }
 
+    /// Refuses users' calls once the node has been unable to confirm for this long, at least 5 s, that its access rules are current.
+    /// By default, an isolated node keeps using the rules that it has.
+    pub fn rules_max_age(mut self, age: Duration) -> Self {
+        self.options.security.rules_max_age = Some(age);
+        self
+    }
+
     /// Lets every caller do everything, even from other machines, until the cluster is closed explicitly. Together with a secret or
     /// certificates, the node accepts both TLS and plaintext, so that a running cluster can be closed without downtime.
     pub fn insecure(mut self) -> Self {
@@ -329,7 +351,7 @@ impl NodeBuilder {
     /// Undoes [`NodeBuilder::listen`]: the node opens no port for gRPC.
     pub fn no_network(mut self) -> Self {
         self.options.listen.clear();
-        self.more.explicit.listen = false;
+        self.is_listen_empty = false;
         self
     }
 
@@ -337,7 +359,7 @@ impl NodeBuilder {
     /// which of them a user requested, so the cluster starts with merging off. Has no effect on an existing cluster.
     #[doc(hidden)]
     pub fn inherited_boundaries(mut self, is_inherited: bool) -> Self {
-        self.more.inherits_split_keys = is_inherited;
+        self.options.inherits_split_keys = is_inherited;
         self
     }
 
@@ -345,7 +367,7 @@ impl NodeBuilder {
     /// crate need not be compiled for each commit.
     #[doc(hidden)]
     pub fn version(mut self, version: &'static str) -> Self {
-        self.more.version = Some(version);
+        self.options.version = Some(version);
         self
     }
 
@@ -353,24 +375,55 @@ impl NodeBuilder {
     /// delay links.
     #[doc(hidden)]
     pub fn dial_with(mut self, make: fn() -> Arc<dyn Dial>) -> Self {
-        self.more.dial = Some(make);
+        self.options.dial = Some(make);
         self
     }
 
-    /// Returns the options, for settings that have no builder method. A field counts as set only if it differs from its default.
-    pub fn options(&mut self) -> &mut NodeOptions {
-        &mut self.options
+    /// Replaces the data directory, so that a test can start another node with the same settings.
+    #[doc(hidden)]
+    pub fn data_dir(mut self, data_dir: impl Into<PathBuf>) -> Self {
+        self.options.data_dir = data_dir.into();
+        self
     }
 
-    /// Starts the node. See [`Node::start`].
+    /// The chunks and timeouts of snapshots. For tests.
+    #[doc(hidden)]
+    pub fn snapshots(mut self, snapshots: SnapshotOptions) -> Self {
+        self.options.snapshots = snapshots;
+        self
+    }
+
+    /// Returns what has been set. For the program and the test kit.
+    #[doc(hidden)]
+    pub fn options(&self) -> &NodeOptions {
+        &self.options
+    }
+
+    /// Starts the node. It serves as soon as its partitions have leaders, which for a single node is within about a second, or
+    /// two at its first start on a fixed port. [`Node::ready`] waits for that, and calls through its client wait automatically.
+    ///
+    /// Must be called inside a tokio runtime with time and I/O enabled. Errors: `Config` (invalid options, an address in
+    /// use, an exposed port without credentials), `Storage` (a directory that is foreign, damaged, locked, unreadable, or on a full disk).
+    ///
+    /// On a multi-threaded runtime, the node gets [threads of its own](NodeBuilder::threads).
+    ///
+    /// It first waits for nodes of this process that were just dropped or are stopping, because they may still hold the
+    /// directory or ports that this node needs.
     pub async fn start(self) -> Result<Node, Error> {
-        Node::start_with(self.options, self.more).await
+        Node::start(self.finish()?).await
     }
 
-    /// Starts the node as [`Node::start_in`] does. For the simulator.
+    /// Starts the node in an environment that the caller supplies, and always on the caller's runtime. For tests.
     #[doc(hidden)]
     pub async fn start_in(self, env: crate::base::env::Env) -> Result<Node, Error> {
-        Node::start_in_with(env, self.options, self.more).await
+        Node::start_in(env, self.finish()?).await
+    }
+
+    fn finish(self) -> Result<NodeOptions, Error> {
+        if self.is_listen_empty {
+            return Err(Error::new(ErrorKind::Config, "listen is empty; give host:port, such as 127.0.0.1:7601"));
+        }
+        Ok(self.options)
     }
 }
 
@@ -381,31 +434,22 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Returns, for each setting, whether it keeps its default value on a small machine.
-    fn kept(builder: NodeBuilder) -> [bool; 6] {
-        let NodeBuilder { mut options, more } = builder.memory(256 << 20);
-        let limits_log = more.explicit.limits_log(&options);
-        let reserve = more.explicit.disk_reserve_bytes(&options);
-
-        more.memory.apply(&mut options).expect("valid");
-        volume::fit(&mut options, more.explicit, 512 * MIB);
-
+    /// Returns, for each setting, whether it keeps its default value on a small volume.
+    fn kept(builder: &NodeBuilder) -> [bool; 3] {
+        let fitted = volume::fit(builder.options(), 512 * MIB);
         [
-            options.admission == AdmissionOptions::default(),
-            options.log.segment_bytes == LogOptions::default().segment_bytes,
-            options.log_retention == LogRetention::default(),
-            limits_log,
-            options.snapshots.disk_reserve_bytes == 256 * MIB,
-            reserve == Some(256 * MIB),
+            fitted.log.segment_bytes == LogOptions::default().segment_bytes,
+            fitted.log_retention == LogRetention::default(),
+            fitted.snapshots.disk_reserve_bytes == 256 * MIB,
         ]
     }
 
     #[test]
     fn a_setting_that_equals_its_default_is_still_set() {
         let unset = Node::builder("data");
-        assert_eq!(kept(unset.clone()), [false; 6]);
+        assert_eq!(kept(&unset), [false; 3]);
 
-        let set = unset.admission(AdmissionOptions::default()).log(LogOptions::default());
-        assert_eq!(kept(set.log_retention(LogRetention::default()).disk_reserve(256 * MIB)), [true; 6]);
+        let set = unset.log(LogOptions::default()).log_retention(LogRetention::default()).disk_reserve(256 * MIB);
+        assert_eq!(kept(&set), [true; 3]);
     }
 }

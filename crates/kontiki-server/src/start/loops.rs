@@ -113,10 +113,7 @@ impl Loops<'_> {
                 map_sync::keep_members(own.clone(), standing.clone(), map.clone(), disk.clone(), member.last_members.clone()),
             ),
             loops.spawn("measuring partitions", measure::run(this.clone(), env.data_dirs.clone())),
-            self.spawn(
-                "measuring disk space",
-                disk_space::run(this.clone(), dir.clone(), settings.more.explicit.disk_reserve_bytes(options)),
-            ),
+            self.spawn("measuring disk space", disk_space::run(this.clone(), dir.clone(), options.disk_reserve)),
             self.spawn("maintaining namespaces", namespaces::run(this.clone(), env.data_dirs.measuring(), options.balance)),
             loops.spawn(
                 "watching the data directory",
@@ -150,13 +147,13 @@ impl Loops<'_> {
         let Parts { own, standing, map, network, replicas, access, problems, loops, stopping, aborting, .. } = &**this;
         let local = Arc::new(Local::new(this.clone()));
         let dirs = &settings.env.data_dirs;
-        let spreads_leaders = settings.more.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());
-        let policy = LeaderPolicy::new(spreads_leaders, settings.more.leader_zone.clone(), dirs.measuring());
+        let spreads_leaders = settings.options.spreads_leaders.unwrap_or_else(|| dirs.spreads_leaders());
+        let policy = LeaderPolicy::new(spreads_leaders, settings.options.leader_zone.clone(), dirs.measuring());
 
         let plan = bootstrap::Plan {
             members: member.identity.members_now(&member.addr, options),
             split_keys: options.cuts(),
-            inherits_split_keys: settings.more.inherits_split_keys,
+            inherits_split_keys: settings.options.inherits_split_keys,
             replicas: options.replicas,
             gathers_leaders: options.balance && !spreads_leaders,
             terms: founding::Terms {

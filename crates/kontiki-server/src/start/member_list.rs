@@ -21,15 +21,6 @@ use crate::start::own_port::{Prober, Sharing, answer_probes, is_name};
 /// The id of a node whose options give none.
 const FIRST: NodeId = NodeId(1);
 
-/// How a node is told which member it is.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Naming {
-    /// Whether the node was given no id.
-    pub(super) finds_itself: bool,
-    /// Whether the members were given without ids.
-    pub(super) is_list_plain: bool,
-}
-
 /// The list of members, in which a node without a configured id looks for its own address.
 #[derive(Clone, Debug)]
 pub(super) struct MemberList {
@@ -47,10 +38,10 @@ pub(super) struct MemberList {
 impl MemberList {
     /// Checks the options. If the node has to find itself in their list of members, returns that list, and `options.node_id` is
     /// provisional until [`MemberList::resolve`].
-    pub(super) fn of(options: &mut NodeOptions, naming: Naming) -> Result<Option<Self>, Error> {
+    pub(super) fn of(options: &mut NodeOptions) -> Result<Option<Self>, Error> {
         let config = |message: String| Error::new(ErrorKind::Config, message);
-        let has_id = !naming.finds_itself || options.node_id != FIRST;
-        let is_plain = naming.is_list_plain;
+        let has_id = !options.naming.finds_itself;
+        let is_plain = options.naming.is_list_plain;
         if options.members.is_empty() || !options.listens() || (has_id && !is_plain) {
             return options.check().map(|()| None);
         }
@@ -242,6 +233,8 @@ mod tests {
 
     use super::*;
 
+    use crate::base::options::Naming;
+
     const NUMBERED: Naming = Naming { finds_itself: true, is_list_plain: false };
     const PLAIN: Naming = Naming { finds_itself: true, is_list_plain: true };
 
@@ -256,7 +249,9 @@ mod tests {
     }
 
     fn list(advertise: &str, members: &[&str], naming: Naming) -> MemberList {
-        MemberList::of(&mut options("0.0.0.0:1", Some(advertise), members), naming).expect("valid").expect("it finds itself")
+        MemberList::of(&mut NodeOptions { naming, ..options("0.0.0.0:1", Some(advertise), members) })
+            .expect("valid")
+            .expect("it finds itself")
     }
 
     #[test]
@@ -283,7 +278,9 @@ mod tests {
     #[test]
     fn an_ambiguous_list_is_refused() {
         let refused = |members: &[&str], naming| {
-            MemberList::of(&mut options("0.0.0.0:1", Some("a:1"), members), naming).expect_err("refused").to_string()
+            MemberList::of(&mut NodeOptions { naming, ..options("0.0.0.0:1", Some("a:1"), members) })
+                .expect_err("refused")
+                .to_string()
         };
         assert!(refused(&["a:1", "b:1", "a:1"], PLAIN).contains("twice"));
         assert!(refused(&["a:1", "A.:1"], NUMBERED).contains("twice, spelt differently"));

@@ -5,7 +5,7 @@
 //!   stop:  not ready ─> hand leaderships over ─> loops, services ─> upkeep ─> connections cut ─> groups ─> directory ─> threads
 //! ```
 //!
-//! Nothing here terminates the host process. Every failure is an error of [`Node::start`] or a fault in [`Node::status`].
+//! Nothing here terminates the host process. Every failure is an error of [`NodeBuilder::start`](crate::NodeBuilder::start) or a fault in [`Node::status`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,6 @@ use crate::cluster::access::access_change;
 use crate::cluster::members::leave;
 use crate::start::assembly::{Assembled, assemble};
 use crate::start::ending;
-use crate::start::site::BuilderOptions;
 use crate::state::Cause;
 use crate::state::metrics::Form;
 use crate::state::status;
@@ -50,37 +49,22 @@ impl std::fmt::Debug for Node {
 
 /// Starting and stopping.
 impl Node {
-    /// Starts a node with the real clock, network and disk. It serves as soon as its partitions have leaders, which for a
-    /// single node is within about a second, or two at its first start on a fixed port. [`Node::ready`] waits for that, and calls
-    /// through its client wait automatically.
-    ///
-    /// Must be called inside a tokio runtime with time and I/O enabled. Errors: `Config` (invalid options, an address in
-    /// use, an exposed port without credentials), `Storage` (a directory that is foreign, damaged, locked, unreadable, or on a full disk).
-    ///
-    /// On a multi-threaded runtime, the node gets [threads of its own](crate::NodeBuilder::threads).
-    ///
-    /// It first waits for nodes of this process that were just dropped or are stopping, because they may still hold the
-    /// directory or ports that this node needs.
-    pub async fn start(options: NodeOptions) -> Result<Self, Error> {
-        Self::start_with(options, BuilderOptions::default()).await
-    }
-
-    pub(super) async fn start_with(options: NodeOptions, more: BuilderOptions) -> Result<Self, Error> {
+    pub(super) async fn start(options: NodeOptions) -> Result<Self, Error> {
         ending::wait().await;
         // The program may change its working directory later.
         let data_dir = std::path::absolute(&options.data_dir).unwrap_or_else(|_| options.data_dir.clone());
         let options = NodeOptions { data_dir, ..options };
         let mut env = Env::production();
-        if let Some(make) = more.dial {
+        if let Some(make) = options.dial {
             env.dial = make();
         }
 
-        let threads = more.threads;
+        let threads = options.threads;
         let Some((own, starting)) = threads.start().await? else {
-            return Ok(Self { parts: Self::boxed_start(env, options, more, None).await?, threads });
+            return Ok(Self { parts: Self::boxed_start(env, options, None).await?, threads });
         };
         let unfinished = ending::UnfinishedStart::new(own.ended.clone());
-        let start = Self::boxed_start(env, options, more, Some(own.clone())).in_current_span();
+        let start = Self::boxed_start(env, options, Some(own.clone())).in_current_span();
         let task = AbortOnDropHandle::new(own.handle.spawn(own.users.track_future(start)));
         drop(starting);
         let parts = match task.await.map_err(tokio::task::JoinError::try_into_panic) {
@@ -92,25 +76,15 @@ impl Node {
         Ok(Self { parts, threads })
     }
 
-    /// Like [`Node::start`], in an environment that the caller supplies, and always on the caller's runtime.
-    pub async fn start_in(env: Env, options: NodeOptions) -> Result<Self, Error> {
-        Self::start_in_with(env, options, BuilderOptions::default()).await
-    }
-
-    pub(super) async fn start_in_with(env: Env, options: NodeOptions, more: BuilderOptions) -> Result<Self, Error> {
-        Ok(Self { parts: Self::boxed_start(env, options, more, None).await?, threads: Threads::Shared })
+    pub(super) async fn start_in(env: Env, options: NodeOptions) -> Result<Self, Error> {
+        Ok(Self { parts: Self::boxed_start(env, options, None).await?, threads: Threads::Shared })
     }
 
     /// Boxes the start future, which contains all loops and services. As an `async fn` it would be compiled in each crate that
     /// awaits it. Boxed, it is compiled only once.
     #[inline(never)]
-    fn boxed_start(
-        env: Env,
-        options: NodeOptions,
-        more: BuilderOptions,
-        own: Option<OwnRuntime>,
-    ) -> BoxFuture<'static, Result<Assembled, Error>> {
-        Box::pin(assemble(env, options, more, own))
+    fn boxed_start(env: Env, options: NodeOptions, own: Option<OwnRuntime>) -> BoxFuture<'static, Result<Assembled, Error>> {
+        Box::pin(assemble(env, options, own))
     }
 
     /// Waits until the node has received its replicas and they have caught up with their leaders. For a new node, that

@@ -83,16 +83,17 @@ impl Ground {
         changed: watch::Sender<u64>,
     ) -> Result<Self, Error> {
         let env = &settings.env;
-        let explicit = settings.more.explicit;
-        let mut options = settings.options.clone();
+        let options = &settings.options;
         let measured = dir.clone();
-        if let Ok(Some(bytes @ 1..)) = env.blocking(move || measured.root()?.total_bytes()).await? {
-            volume::fit(&mut options, explicit, bytes);
-        }
+        let volume_bytes = match env.blocking(move || measured.root()?.total_bytes()).await? {
+            Ok(Some(bytes @ 1..)) => bytes,
+            _ => u64::MAX,
+        };
+        let fitted = volume::fit(options, volume_bytes);
 
-        let memtable_bytes = staggered(identity.node, options.engine.memtable_bytes);
+        let memtable_bytes = staggered(identity.node, settings.memory.engine.memtable_bytes.min(fitted.memtable_bytes_max));
         let opening = dir.clone();
-        let engine_options = RocksOptions { memtable_bytes, ..options.engine.clone() };
+        let engine_options = RocksOptions { memtable_bytes, ..settings.memory.engine.clone() };
         let engine = env.blocking(move || opening.engine(&engine_options)).await?;
         let engine = engine.map_err(|fault| in_dir(dir.as_ref(), "the storage engine cannot be opened", fault))?;
         let opening = dir.clone();
@@ -123,7 +124,7 @@ impl Ground {
             members: map.clone(),
             level: level.clone(),
             disk: log.clone(),
-            log: options.log.clone(),
+            log: fitted.log,
             engine: engine.clone(),
             transport: peers.clone(),
             wall_ms: env.wall_ms.clone(),
@@ -137,21 +138,21 @@ impl Ground {
             options: options.raft.clone(),
             // Trimming a log requires a flush, so stagger the size limits to keep the nodes from all flushing at once.
             retention: LogRetention {
-                bytes_per_group: identity.node.staggered(options.log_retention.bytes_per_group),
-                node_bytes: identity.node.staggered(options.log_retention.node_bytes),
-                ..options.log_retention.clone()
+                bytes_per_group: identity.node.staggered(fitted.log_retention.bytes_per_group),
+                node_bytes: identity.node.staggered(fitted.log_retention.node_bytes),
+                ..fitted.log_retention
             },
             history: options.history.clone(),
-            snapshots: options.snapshots.clone(),
+            snapshots: fitted.snapshots,
         };
         let groups = Groups::open(config).await;
         let groups = groups.map_err(|fault| in_dir(dir.as_ref(), "the replicas cannot be opened", fault))?;
 
         // Keep extra log for lagging nodes only with the default retention, so that limits set by an operator are never exceeded.
-        if !explicit.limits_log(&settings.options) {
+        if options.log_retention.is_none() {
             groups.keep_log_for_catch_up(options.dead_after);
         }
-        if explicit.snapshot_rate {
+        if options.snapshot_rate.is_some() {
             groups.cap_snapshot_rate();
         }
         Ok(Self { groups, exec, engine: (engine, engine_holders), log: (log, log_holders), dir })

@@ -5,16 +5,13 @@ use std::time::Duration;
 
 use kontiki_client::Dial;
 use kontiki_types::access::Policy;
-use kontiki_types::{ClusterLevel, Error, ErrorKind, Lineage, NodeId, StoreId};
+use kontiki_types::{ClusterLevel, Error, Lineage, NodeId, StoreId};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::base::env::threads::Threads;
 use crate::base::env::{DataDir, Env};
-use crate::base::etcd::WriteSnapshot;
-use crate::base::explicit::Explicit;
-use crate::base::memory::{MemorySettings, Shares};
-use crate::base::options::{NodeOptions, TlsOnly, check_zone};
+use crate::base::memory::Memory;
+use crate::base::options::{NodeOptions, TlsOnly};
 use crate::cluster::access::exposure::Exposure;
 use crate::cluster::members::level;
 use crate::cluster::replicas::checks;
@@ -25,7 +22,7 @@ use crate::directory::{self, incarnation};
 use crate::services::http::{self, Probes};
 use crate::start::exposure;
 use crate::start::joining::{self, Newcomer};
-use crate::start::member_list::{MemberList, Naming, advertised};
+use crate::start::member_list::{MemberList, advertised};
 use crate::start::own_port::{Prober, answer_probes};
 use crate::start::sockets::Sockets;
 use crate::start::unclaimed_departure;
@@ -33,31 +30,11 @@ use crate::state::access::Access;
 use crate::transport::handshake::{Acceptor, secured};
 use crate::transport::incoming::{HTTP_SHARE, Incoming, turn_away};
 
-/// The options of a `NodeBuilder` that have no field in [`NodeOptions`].
-#[derive(Clone, Debug, Default)]
-pub(super) struct BuilderOptions {
-    pub(super) memory: MemorySettings,
-    pub(super) explicit: Explicit,
-    pub(super) threads: Threads,
-    pub(super) inherits_split_keys: bool,
-    pub(super) slow_call: Option<Duration>,
-    pub(super) check_period: Option<Duration>,
-    pub(super) naming: Naming,
-    pub(super) spreads_leaders: Option<bool>,
-    pub(super) leader_zone: String,
-    pub(super) version: Option<&'static str>,
-    pub(super) dial: Option<fn() -> Arc<dyn kontiki_client::Dial>>,
-    #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the port of etcd serves snapshots"))]
-    pub(super) etcd_snapshots: Option<WriteSnapshot>,
-}
-
 /// The validated settings of a node, and its environment.
 pub(super) struct Settings {
     pub(super) env: Env,
     pub(super) options: NodeOptions,
-    pub(super) more: BuilderOptions,
-    /// The division of the memory budget, if there is a budget.
-    pub(super) shares: Option<Shares>,
+    pub(super) memory: Memory,
     pub(super) check_period: Duration,
     /// Whether the node has no configured id, and looks for its address among the members.
     pub(super) finds_itself: bool,
@@ -67,19 +44,15 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn check(env: Env, mut options: NodeOptions, more: BuilderOptions) -> Result<Self, Error> {
-        check_zone("leader_zone", &more.leader_zone)?;
-        if more.explicit.listen && !options.listens() {
-            return Err(Error::new(ErrorKind::Config, "listen is empty; give host:port, such as 127.0.0.1:7601"));
-        }
+    pub(super) fn check(env: Env, mut options: NodeOptions) -> Result<Self, Error> {
         let tls_only = options.take_tls_only()?;
         let mut options = options.without_urls();
-        let shares = more.memory.apply(&mut options)?;
-        let list = MemberList::of(&mut options, more.naming)?;
+        let memory = Memory::of(&options)?;
+        let list = MemberList::of(&mut options)?;
         let finds_itself = list.is_some();
         let is_list_plain = list.as_ref().is_some_and(|list| list.is_plain);
-        let check_period = checks::valid_period(more.check_period.unwrap_or_else(|| env.data_dirs.check_period()))?;
-        Ok(Self { env, options, more, shares, check_period, finds_itself, is_list_plain, list, tls_only })
+        let check_period = checks::valid_period(options.check_period.unwrap_or_else(|| env.data_dirs.check_period()))?;
+        Ok(Self { env, options, memory, check_period, finds_itself, is_list_plain, list, tls_only })
     }
 }
 

@@ -1,13 +1,13 @@
 //! A member is known by its data directory, at whichever address it answers.
 
 use futures::future::join_all;
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder};
 
 use crate::{PATIENCE, eventually, free_addrs, start_registered, start_when_free, stop, three_options};
 
 /// Returns the options of a member that is told only its own address.
-fn at(member: &NodeOptions, addr: &str) -> NodeOptions {
-    NodeOptions { listen: addr.to_owned(), advertise: Some(addr.to_owned()), members: Vec::new(), ..member.clone() }
+fn at(member: &NodeBuilder, addr: &str) -> NodeBuilder {
+    member.clone().listen(addr).advertise(addr).members(Vec::<(u64, String)>::new())
 }
 
 /// Waits until every node is ready, and writes through each.
@@ -30,7 +30,7 @@ async fn all_members_may_take_each_others_addresses() {
     let options = three_options(root.path());
     stop(start_registered(&options).await).await;
 
-    let rotated: Vec<_> = (0..3).map(|index| at(&options[index], &options[(index + 1) % 3].listen)).collect();
+    let rotated: Vec<_> = (0..3).map(|index| at(&options[index], &options[(index + 1) % 3].options().listen)).collect();
     let nodes = join_all(rotated.iter().map(start_when_free)).await;
     all_serve(&nodes).await;
     stop(nodes).await;
@@ -46,11 +46,10 @@ async fn a_member_that_has_moved_completes_a_majority_beside_a_stranger_at_its_f
     nodes[0].client().with_timeout(PATIENCE).put("key", "missed").await.expect("put");
     stop(nodes).await;
 
-    let stranger =
-        NodeOptions { data_dir: root.path().join("stranger"), listen: options[2].listen.clone(), ..NodeOptions::default() };
+    let stranger = Node::builder(root.path().join("stranger")).listen(options[2].options().listen.clone());
     let stranger = start_when_free(&stranger).await;
     stranger.ready(PATIENCE).await.expect("it has a cluster of its own");
-    let moved = NodeOptions { join: vec![stranger.addr().to_owned()], ..at(&options[2], &free_addrs(1)[0]) };
+    let moved = at(&options[2], &free_addrs(1)[0]).join([stranger.addr().to_owned()]);
     let nodes = join_all([&options[0], &moved].map(start_when_free)).await;
     all_serve(&nodes).await;
     stop(nodes.into_iter().chain([stranger])).await;

@@ -7,7 +7,7 @@ use kontiki_client::{Client, ScanOptions};
 use kontiki_proto::v1;
 use kontiki_proto::v1::peer_answer::Outcome;
 use kontiki_proto::v1::peer_client::PeerClient;
-use kontiki_server::{IDENTITY_FILE, Node, NodeOptions};
+use kontiki_server::{IDENTITY_FILE, Node, NodeBuilder};
 use kontiki_types::{Error, ErrorKind, NodeId};
 use tokio::time::Instant;
 use tonic_health::pb::HealthCheckRequest;
@@ -16,8 +16,8 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::{PATIENCE, channel, error_of, free_addrs, http_get, start_when_free};
 
-fn options(root: &tempfile::TempDir) -> NodeOptions {
-    NodeOptions { data_dir: root.path().join("node"), listen: "127.0.0.1:0".to_owned(), partitions: 3, ..NodeOptions::default() }
+fn options(root: &tempfile::TempDir) -> NodeBuilder {
+    Node::builder(root.path().join("node")).listen("127.0.0.1:0").partitions(3)
 }
 
 async fn keys(client: &Client) -> Result<Vec<String>, Error> {
@@ -28,7 +28,7 @@ async fn keys(client: &Client) -> Result<Vec<String>, Error> {
 #[tokio::test(flavor = "multi_thread")]
 async fn serves_at_once_stops_quickly_and_remembers_everything() {
     let root = tempfile::tempdir().expect("a folder");
-    let node = Node::start(options(&root)).await.expect("starts");
+    let node = options(&root).start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = node.client();
     // One key in each partition, so that the scan crosses all of them.
@@ -51,7 +51,7 @@ async fn serves_at_once_stops_quickly_and_remembers_everything() {
     let error = client.with_timeout(Duration::from_millis(300)).get("Zebra").await.expect_err("stopped");
     assert_eq!(error.kind(), ErrorKind::Stopped, "{error}");
 
-    let again = Node::start(options(&root)).await.expect("the directory was given back");
+    let again = options(&root).start().await.expect("the directory was given back");
     again.ready(PATIENCE).await.expect("ready");
     let row = again.client().get("Zebra").await.expect("got").expect("survived");
     assert_eq!(row.value, "2");
@@ -62,7 +62,7 @@ async fn serves_at_once_stops_quickly_and_remembers_everything() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_dropped_loses_nothing_that_was_acknowledged() {
     let root = tempfile::tempdir().expect("a folder");
-    let node = Node::start(options(&root)).await.expect("starts");
+    let node = options(&root).start().await.expect("starts");
     for number in 0..50 {
         node.client().put(format!("key/{number}"), "v").await.expect("acknowledged");
     }
@@ -75,7 +75,7 @@ async fn a_node_that_is_dropped_loses_nothing_that_was_acknowledged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stop_that_nobody_waits_for_and_a_drop_outside_of_the_runtime_give_the_directory_back() {
     let root = tempfile::tempdir().expect("a folder");
-    let node = Node::start(options(&root)).await.expect("starts");
+    let node = options(&root).start().await.expect("starts");
     let impatient = tokio::time::timeout(Duration::ZERO, node.stop()).await;
     assert!(impatient.is_err(), "a stop takes longer than nothing");
     let again = start_when_free(&options(&root)).await;
@@ -89,11 +89,8 @@ async fn a_taken_port_is_an_error_that_leaves_nothing_behind() {
     let root = tempfile::tempdir().expect("a folder");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let addr = taken.local_addr().expect("bound").to_string();
-    for wrong in [
-        NodeOptions { listen: addr.clone(), ..options(&root) },
-        NodeOptions { http_listen: Some(addr.clone()), ..options(&root) },
-    ] {
-        let error = error_of(Node::start(wrong).await);
+    for wrong in [options(&root).listen(addr.clone()), options(&root).http(addr.clone())] {
+        let error = error_of(wrong.start().await);
         assert_eq!(error.kind(), ErrorKind::Config);
         assert!(error.to_string().contains(&addr) && error.to_string().contains("another process uses that port"), "{error}");
         assert!(!root.path().join("node").exists());
@@ -103,15 +100,15 @@ async fn a_taken_port_is_an_error_that_leaves_nothing_behind() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_in_use_or_of_another_node_is_an_error_and_the_first_goes_on() {
     let root = tempfile::tempdir().expect("a folder");
-    let node = Node::start(options(&root)).await.expect("starts");
-    let error = error_of(Node::start(options(&root)).await);
+    let node = options(&root).start().await.expect("starts");
+    let error = error_of(options(&root).start().await);
     assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("is in use"), "{error}");
     node.client().put("still", "here").await.expect("the first goes on");
     node.stop().await;
-    let error = error_of(Node::start(NodeOptions { node_id: NodeId(2), ..options(&root) }).await);
+    let error = error_of(options(&root).node_id(NodeId(2)).start().await);
     assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("belongs to node n1"), "{error}");
     std::fs::write(root.path().join("node").join(IDENTITY_FILE), b"").expect("damaged");
-    let error = error_of(Node::start(options(&root)).await);
+    let error = error_of(options(&root).start().await);
     assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("is damaged"), "{error}");
 }
 
@@ -119,7 +116,7 @@ async fn a_directory_in_use_or_of_another_node_is_an_error_and_the_first_goes_on
 async fn operators_see_health_readiness_and_figures() {
     let root = tempfile::tempdir().expect("a folder");
     let http = free_addrs(1).remove(0);
-    let node = Node::start(NodeOptions { http_listen: Some(http.clone()), ..options(&root) }).await.expect("starts");
+    let node = options(&root).http(http.clone()).start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     node.client().put("k", "v").await.expect("put");
     assert_eq!(node.http_addr(), Some(http.as_str()));
@@ -151,7 +148,7 @@ async fn operators_see_health_readiness_and_figures() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_raft_message_that_cannot_be_read_is_refused_by_name() {
     let root = tempfile::tempdir().expect("a folder");
-    let node = Node::start(options(&root)).await.expect("starts");
+    let node = options(&root).start().await.expect("starts");
     let mut peer = PeerClient::new(channel(node.addr()).await);
     let message = v1::Envelope { cluster_id: "short".into(), ..v1::Envelope::default() };
     let calls =
@@ -173,7 +170,7 @@ async fn a_raft_message_that_cannot_be_read_is_refused_by_name() {
 #[tokio::test]
 async fn more_raft_messages_at_once_than_a_node_sends_are_refused_unread() {
     let root = tempfile::tempdir().expect("a directory");
-    let node = Node::start(options(&root)).await.expect("starts");
+    let node = options(&root).start().await.expect("starts");
     let mut peer = PeerClient::new(channel(node.addr()).await);
     let calls = v1::PeerCalls { calls: vec![v1::PeerCall::default(); 1025] };
     let mut answers = peer.converse(futures::stream::iter([calls])).await.expect("a stream").into_inner();

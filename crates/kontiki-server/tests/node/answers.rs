@@ -5,7 +5,7 @@ use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::stream_answer::Response as Answer;
 use kontiki_proto::v1::stream_call::Request as Question;
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 use kontiki_types::Bytes;
 use kontiki_types::limits::{BATCH_GET_BYTES_MAX, BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use tonic::transport::Channel;
@@ -51,13 +51,8 @@ async fn ask(kv: &mut KvClient<Channel>, keys: Vec<Bytes>) -> Option<usize> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_answer_fits_a_client_that_was_told_nothing_of_sizes() {
     let root = tempfile::tempdir().expect("a folder");
-    let options = NodeOptions {
-        data_dir: root.path().join("node"),
-        listen: "127.0.0.1:0".to_owned(),
-        boundaries: vec!["b".into()],
-        ..NodeOptions::default()
-    };
-    let node = Node::start(options).await.expect("starts");
+    let options = Node::builder(root.path().join("node")).listen("127.0.0.1:0").boundaries(["b"]);
+    let node = options.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = node.client();
     let mut kv = KvClient::new(channel(node.addr()).await);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kontiki_client::{Client, Update, Watch, WatchOptions};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 use kontiki_types::{Bytes, Version};
 use tokio::time::timeout;
 
@@ -27,13 +27,7 @@ impl Behind {
     async fn new(partitions: u32, writes: usize) -> Self {
         let root = tempfile::tempdir().expect("a folder");
         let http = free_addrs(1).remove(0);
-        let options = NodeOptions {
-            data_dir: root.path().join("node"),
-            partitions,
-            http_listen: Some(http.clone()),
-            listen: "127.0.0.1:0".to_owned(),
-            ..NodeOptions::default()
-        };
+        let options = Node::builder(root.path().join("node")).partitions(partitions).http(http.clone()).listen("127.0.0.1:0");
         let node = start_when_free(&options).await;
         node.ready(PATIENCE).await.expect("ready");
         let client = node.client().with_timeout(PATIENCE);

@@ -10,7 +10,7 @@ use kontiki_client::{Client, ClientOptions, Endpoint as _, Remote, TcpDial};
 use kontiki_proto::v1;
 use kontiki_proto::v1::cluster_client::ClusterClient;
 use kontiki_proto::v1::kv_client::KvClient;
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::NodeId;
 
 use crate::{PATIENCE, channel, eventually, free_addrs, start_registered, start_when_free, stop, three_options};
@@ -20,10 +20,10 @@ const REFUSAL: &str = "serves no clients";
 const BRIEFLY: Duration = Duration::from_millis(800);
 
 /// Copies a stopped node's directory, and returns the options of a node on the copy, at a new address.
-fn copy_of(original: &NodeOptions, to: &Path) -> NodeOptions {
-    let copied = std::process::Command::new("cp").arg("-a").arg(&original.data_dir).arg(to).status();
+fn copy_of(original: &NodeBuilder, to: &Path) -> NodeBuilder {
+    let copied = std::process::Command::new("cp").arg("-a").arg(&original.options().data_dir).arg(to).status();
     assert!(copied.expect("cp runs").success());
-    NodeOptions { data_dir: to.to_owned(), listen: free_addrs(1).remove(0), ..original.clone() }
+    original.clone().data_dir(to).listen(free_addrs(1).remove(0))
 }
 
 /// Tries every way in which a node gives out addresses or forwards a call.
@@ -89,7 +89,7 @@ async fn an_older_copy_at_the_right_address_forgets_the_map_once_it_is_rejected(
     let root = tempfile::tempdir().expect("a folder");
     let options = three_options(root.path());
     stop(start_registered(&options).await).await;
-    let older = NodeOptions { listen: options[0].listen.clone(), ..copy_of(&options[0], &root.path().join("older")) };
+    let older = copy_of(&options[0], &root.path().join("older")).listen(options[0].options().listen.clone());
     stop(start_registered(&options).await).await;
 
     let copy = start_when_free(&older).await;
@@ -104,7 +104,7 @@ async fn an_older_copy_at_the_right_address_forgets_the_map_once_it_is_rejected(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_a_single_node_leads_only_to_itself() {
     let root = tempfile::tempdir().expect("a folder");
-    let options = NodeOptions { data_dir: root.path().join("one"), listen: free_addrs(1).remove(0), ..NodeOptions::default() };
+    let options = Node::builder(root.path().join("one")).listen(free_addrs(1).remove(0));
     stop(start_registered(std::slice::from_ref(&options)).await).await;
     let elsewhere = copy_of(&options, &root.path().join("elsewhere"));
     let original = start_when_free(&options).await;

@@ -10,7 +10,7 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki_client::{Client, ScanOptions};
 use kontiki_server::env::{DataDir, DataDirs, Env};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder};
 use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::{Engine, Health, RocksEngine, RocksOptions};
 use kontiki_types::check::Finding;
@@ -88,12 +88,13 @@ struct Damaged {
 }
 
 /// Damages a table of a stopped node, and returns its path and its bytes.
-fn flip_bit(options: &NodeOptions) -> (PathBuf, Vec<u8>) {
+fn flip_bit(options: &NodeBuilder) -> (PathBuf, Vec<u8>) {
     // Compact into a single table. Otherwise a compaction could be due when the node starts, and find the damage too early.
-    let engine = RocksEngine::open(&options.data_dir.join("data"), RocksOptions::default()).expect("opens");
+    let engine = RocksEngine::open(&options.options().data_dir.join("data"), RocksOptions::default()).expect("opens");
     engine.compact(b"", b"").expect("compacts");
     drop(engine);
-    let files = std::fs::read_dir(options.data_dir.join("data")).expect("lists").map(|file| file.expect("lists").path());
+    let files =
+        std::fs::read_dir(options.options().data_dir.join("data")).expect("lists").map(|file| file.expect("lists").path());
     let (_, value) = row(DAMAGED);
     let holds_it = |table: PathBuf| {
         let bytes = std::fs::read(&table).expect("reads");
@@ -107,7 +108,7 @@ fn flip_bit(options: &NodeOptions) -> (PathBuf, Vec<u8>) {
 }
 
 /// Starts the nodes and writes all rows. Then restarts the last node with a flipped bit.
-async fn with_flipped_bit(options: &[NodeOptions]) -> Damaged {
+async fn with_flipped_bit(options: &[NodeBuilder]) -> Damaged {
     let mut nodes = start(options).await;
     let client = nodes[0].client().with_timeout(PATIENCE);
     try_join_all((0..KEYS).map(row).map(|(key, value)| client.put(key, value))).await.expect("put");
@@ -122,7 +123,7 @@ async fn with_flipped_bit(options: &[NodeOptions]) -> Damaged {
     let (table, bytes) = flip_bit(options);
     let observed = Observed::default();
     let env = Env { data_dirs: Arc::new(observed.clone()), ..Env::production() };
-    let node = Node::start_in(env, options.clone()).await.expect("opening does not read the damaged block");
+    let node = options.clone().start_in(env).await.expect("opening does not read the damaged block");
     node.ready(PATIENCE).await.expect("ready");
     nodes.push(node);
     Damaged { nodes, before, observed, table, table_bytes: bytes }
@@ -171,8 +172,8 @@ async fn expect_repair(Damaged { nodes, before, observed, table, table_bytes }: 
     stop(nodes).await;
 }
 
-fn options(root: &Path) -> Vec<NodeOptions> {
-    three_options(root).into_iter().map(|options| NodeOptions { partitions: 2, ..options }).collect()
+fn options(root: &Path) -> Vec<NodeBuilder> {
+    three_options(root).into_iter().map(|options| options.partitions(2)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -231,13 +232,13 @@ async fn a_damaged_node_keeps_voting_so_that_a_lost_disk_is_filled_from_the_only
     let mut damaged = with_flipped_bit(&options).await;
     let client = damaged.nodes[0].client().with_timeout(PATIENCE);
     stop([damaged.nodes.remove(1)]).await;
-    std::fs::remove_dir_all(&options[1].data_dir).expect("removed");
+    std::fs::remove_dir_all(&options[1].options().data_dir).expect("removed");
     lead_damaged_key(&client, &damaged.before).await;
     assert!(matches!(damaged.observed.compact().await, Health::Stuck(_)), "the compaction stops all writes");
     let (key, value) = row(0);
     client.put(key, value).await.expect("the damaged node completes the majority");
     eventually("the damage is listed", async || lists_damage(&damaged.nodes[0]).await).await;
-    damaged.nodes.insert(1, Node::start(options[1].clone()).await.expect("it joins"));
+    damaged.nodes.insert(1, options[1].clone().start().await.expect("it joins"));
     expect_repair(damaged).await;
 }
 
@@ -248,7 +249,7 @@ async fn two_damaged_nodes_are_repaired_from_the_third() {
     let mut damaged = with_flipped_bit(&options).await;
     stop([damaged.nodes.remove(1)]).await;
     let (table, _) = flip_bit(&options[1]);
-    damaged.nodes.insert(1, Node::start(options[1].clone()).await.expect("it starts"));
+    damaged.nodes.insert(1, options[1].clone().start().await.expect("it starts"));
     first_finding(&damaged.nodes[0].client().with_timeout(PATIENCE)).await.expect("the damage is found");
     eventually("the first node has dropped its files", async || table.with_file_name("damaged-table").exists()).await;
     expect_repair(damaged).await;
@@ -275,7 +276,7 @@ async fn replicas_are_compared_before_only_one_is_kept() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_remedy_for_damage_names_the_namespace_that_has_too_few_replicas() {
     let root = tempfile::tempdir().expect("a folder");
-    let options = NodeOptions { data_dir: root.path().into(), listen: "127.0.0.1:0".into(), ..NodeOptions::default() };
+    let options = Node::builder(root.path()).listen("127.0.0.1:0");
     let Damaged { nodes, .. } = with_flipped_bit(&[options]).await;
     let client = nodes[0].client().with_timeout(PATIENCE);
     client.set_replicas(1).await.expect("set");
@@ -292,7 +293,7 @@ async fn the_remedy_for_damage_names_the_namespace_that_has_too_few_replicas() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_reports_a_flipped_bit_and_keeps_its_data() {
     let root = tempfile::tempdir().expect("a folder");
-    let options = NodeOptions { data_dir: root.path().into(), listen: "127.0.0.1:0".into(), ..NodeOptions::default() };
+    let options = Node::builder(root.path()).listen("127.0.0.1:0");
     let Damaged { nodes, table, .. } = with_flipped_bit(&[options]).await;
     let client = nodes[0].client().with_timeout(PATIENCE);
     for _ in 0..2 {

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use kontiki_client::{ScanOptions, WriteBatch};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 use kontiki_types::limits::{CONDITION_RAISED_RANGES_MAX, SCAN_KEYS_LOOKED_AT_MAX};
 
 use crate::PATIENCE;
@@ -11,13 +11,8 @@ use crate::PATIENCE;
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_of_deleted_keys_are_one_condition_that_covers_them_all() {
     let root = tempfile::tempdir().expect("a folder");
-    let options = NodeOptions {
-        data_dir: root.path().join("node"),
-        listen: "127.0.0.1:0".to_owned(),
-        partitions: 1,
-        ..NodeOptions::default()
-    };
-    let node = Node::start(options).await.expect("starts");
+    let options = Node::builder(root.path().join("node")).listen("127.0.0.1:0").partitions(1);
+    let node = options.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = node.client().with_timeout(4 * PATIENCE);
     let rival = kontiki_client::Client::connect([node.addr()]).await.expect("connects").with_timeout(PATIENCE);

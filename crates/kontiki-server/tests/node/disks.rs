@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_server::env::{DataDir, DataDirs, Env};
-use kontiki_server::{LogOptions, Node, NodeOptions};
+use kontiki_server::{LogOptions, Node, NodeBuilder};
 use kontiki_storage::disk::{Disk, SimulatedDisk};
 use kontiki_storage::engine::{Batch, Engine, MemoryEngine, RocksOptions};
 use kontiki_storage::schema::Key;
@@ -69,23 +69,23 @@ impl DataDir for SimulatedDir {
     }
 }
 
-pub(crate) fn options() -> NodeOptions {
+pub(crate) fn options() -> NodeBuilder {
     let log = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    NodeOptions { data_dir: "/simulated".into(), http_listen: Some("127.0.0.1:0".into()), log, ..NodeOptions::default() }
+    Node::builder("/simulated").http("127.0.0.1:0").log(log)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_is_an_error_of_start() {
     let disks = Simulated::new();
     disks.root.full(Some(1));
-    let error = error_of(Node::start_in(disks.env(), options()).await);
+    let error = error_of(options().start_in(disks.env()).await);
     assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("free space"), "{error}");
     disks.root.full(None);
     disks.log.full(Some(1000));
-    let error = error_of(Node::start_in(disks.env(), options()).await);
+    let error = error_of(options().start_in(disks.env()).await);
     assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("free space"), "{error}");
     disks.log.full(None);
-    let node = Node::start_in(disks.env(), options()).await.expect("there is room now");
+    let node = options().start_in(disks.env()).await.expect("there is room now");
     node.ready(PATIENCE).await.expect("ready");
     node.stop().await;
 }
@@ -93,7 +93,7 @@ async fn a_full_disk_is_an_error_of_start() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_that_fails_stops_the_node_but_not_its_host() {
     let disks = Simulated::new();
-    let node = Node::start_in(disks.env(), options()).await.expect("starts");
+    let node = options().start_in(disks.env()).await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = node.client().with_timeout(Duration::from_secs(2));
     client.put("before", "1").await.expect("put");
@@ -115,7 +115,7 @@ async fn a_sync_that_fails_stops_the_node_but_not_its_host() {
     assert!(metrics.lines().any(|line| line == "kontiki_fault 1"), "{metrics}");
     node.stop().await;
 
-    let again = Node::start_in(disks.env(), options()).await.expect("what is on the disk is whole");
+    let again = options().start_in(disks.env()).await.expect("what is on the disk is whole");
     let row = again.client().get("before").await.expect("got").expect("acknowledged, so it is there");
     assert_eq!(row.value, "1");
     again.stop().await;
@@ -124,8 +124,8 @@ async fn a_sync_that_fails_stops_the_node_but_not_its_host() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_replica_that_cannot_be_opened_stays_down_alone() {
     let disks = Simulated::new();
-    let options = NodeOptions { partitions: 2, ..options() };
-    let node = Node::start_in(disks.env(), options.clone()).await.expect("starts");
+    let options = options().partitions(2);
+    let node = options.clone().start_in(disks.env()).await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     node.client().put("\u{1}low", "1").await.expect("put");
     node.client().put("\u{7fff}high", "1").await.expect("put");
@@ -135,7 +135,7 @@ async fn one_replica_that_cannot_be_opened_stays_down_alone() {
     let mut batch = Batch::new();
     batch.put(&Key::<&[u8]>::Replica { partition: broken }.encode(), b"not a replica");
     disks.engine.write(&batch).expect("written");
-    let node = Node::start_in(disks.env(), options).await.expect("the others can be opened");
+    let node = options.start_in(disks.env()).await.expect("the others can be opened");
     let client = node.client().with_timeout(Duration::from_secs(2));
     client.put("\u{1}low", "2").await.expect("its partition works");
     client.put("\u{7fff}high", "2").await.expect_err("its partition has no replica that works");

@@ -3,7 +3,7 @@
 use futures::future::try_join_all;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::{convert, v1};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::report::Stage;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request};
@@ -30,8 +30,8 @@ fn is_from_another_node(metadata: &MetadataMap, error: Option<&str>, called: &No
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forwarded_write_returns_the_report_of_the_leader_also_with_an_error() {
     let root = tempfile::tempdir().expect("a folder");
-    let options = three_options(root.path()).into_iter().map(|options| NodeOptions { balance: false, ..options });
-    let nodes = try_join_all(options.map(Node::start)).await.expect("all start");
+    let options = three_options(root.path()).into_iter().map(|options| options.balance(false));
+    let nodes = try_join_all(options.map(NodeBuilder::start)).await.expect("all start");
     try_join_all(nodes.iter().map(|node| node.ready(PATIENCE))).await.expect("all are ready");
 
     let put = v1::PutRequest { key: "key".into(), value: "value".into(), ..Default::default() };

@@ -6,15 +6,15 @@ use futures::future::try_join_all;
 use kontiki_client::{Client, ClientOptions, Endpoint as _, Remote, TcpDial};
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::pinned::{Call, Change, Freshness, NO_LEASE, Op, PinnedStep, Put, Query, Range};
 use kontiki_types::{CallError, KeyRange, NamespaceId, PartitionId, Read, ReadLevel, Retry, key};
 
 use crate::{PATIENCE, all_ready, channel, eventually, stop, three_options};
 
 async fn start(root: &std::path::Path) -> Vec<Node> {
-    let options = three_options(root).into_iter().map(|options| NodeOptions { partitions: 1, ..options });
-    let nodes = try_join_all(options.map(Node::start)).await.expect("all start");
+    let options = three_options(root).into_iter().map(|options| options.partitions(1));
+    let nodes = try_join_all(options.map(NodeBuilder::start)).await.expect("all start");
     all_ready(&nodes).await;
     nodes
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 use kontiki_client::{ChangesOptions, Client, ScanOptions, WriteBatch};
-use kontiki_server::{HistoryOptions, Node, NodeOptions, RocksOptions};
+use kontiki_server::{HistoryOptions, Node, NodeBuilder, RocksOptions};
 use kontiki_types::{ErrorKind, NodeId, ReadLevel, Version};
 
 use crate::{PATIENCE, all_ready, eventually, free_addrs};
@@ -16,12 +16,10 @@ const ROUNDS: u64 = 60;
 /// An upper bound on the disk space of the newest values, including RocksDB's overhead.
 const BYTES_MAX: u64 = 4 * KEYS * VALUE_BYTES as u64;
 
-fn forgetful(options: NodeOptions) -> NodeOptions {
-    NodeOptions {
-        history: HistoryOptions { retention_ms: 1000, reclaim_bytes_min: 64 * 1024 },
-        engine: RocksOptions { memtable_bytes: 1024 * 1024, ..RocksOptions::default() },
-        ..options
-    }
+fn forgetful(options: NodeBuilder) -> NodeBuilder {
+    options
+        .history(HistoryOptions { retention_ms: 1000, reclaim_bytes_min: 64 * 1024 })
+        .engine(RocksOptions { memtable_bytes: 1024 * 1024, ..RocksOptions::default() })
 }
 
 /// Returns an incompressible value.
@@ -100,14 +98,8 @@ async fn every_replica_gives_back_the_room_of_what_was_overwritten() {
     let root = tempfile::tempdir().expect("a folder");
     let members: Vec<_> = (1..).map(NodeId).zip(free_addrs(3)).collect();
     let started = members.iter().map(async |(id, addr)| {
-        let options = NodeOptions {
-            data_dir: root.path().join(id.to_string()),
-            node_id: *id,
-            listen: addr.clone(),
-            members: members.clone(),
-            ..NodeOptions::default()
-        };
-        Node::start(forgetful(options)).await.expect("starts")
+        let options = Node::builder(root.path().join(id.to_string())).node_id(*id).listen(addr.clone()).members(members.clone());
+        forgetful(options).start().await.expect("starts")
     });
 
     let nodes = futures::future::join_all(started).await;
@@ -132,12 +124,9 @@ async fn every_replica_gives_back_the_room_of_what_was_overwritten() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_forgets_what_the_process_before_it_left() {
     let root = tempfile::tempdir().expect("a folder");
-    let long = NodeOptions { data_dir: root.path().join("node"), ..NodeOptions::default() };
-    let keeps = NodeOptions {
-        history: HistoryOptions { retention_ms: 3_600_000, ..HistoryOptions::default() },
-        ..forgetful(long.clone())
-    };
-    let node = Node::start(keeps).await.expect("starts");
+    let long = Node::builder(root.path().join("node"));
+    let keeps = forgetful(long.clone()).history(HistoryOptions { retention_ms: 3_600_000, ..HistoryOptions::default() });
+    let node = keeps.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let early = overwrite(&node.client()).await;
     let kept = node.client().get_with(name(1), ReadLevel::Snapshot(early)).await.expect("an hour is kept");
@@ -146,7 +135,7 @@ async fn a_restart_forgets_what_the_process_before_it_left() {
     let before = tables(&root.path().join("node"));
     assert!(before > 3 * BYTES_MAX, "{before} bytes of versions were kept");
 
-    let node = Node::start(forgetful(long)).await.expect("starts");
+    let node = forgetful(long).start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     eventually("its tables have shrunk", async || tables(&root.path().join("node")) < BYTES_MAX).await;
     is_forgotten(&node.client(), early).await;
@@ -156,12 +145,9 @@ async fn a_restart_forgets_what_the_process_before_it_left() {
 
 #[tokio::test]
 async fn a_retention_that_keeps_nothing_is_refused() {
-    let options = NodeOptions {
-        data_dir: "unused".into(),
-        history: HistoryOptions { retention_ms: Duration::from_millis(5).as_millis() as u64, ..HistoryOptions::default() },
-        ..NodeOptions::default()
-    };
-    let error = crate::error_of(Node::start(options).await);
+    let options = Node::builder("unused")
+        .history(HistoryOptions { retention_ms: Duration::from_millis(5).as_millis() as u64, ..HistoryOptions::default() });
+    let error = crate::error_of(options.start().await);
     assert!(error.to_string().contains("retention is 5 ms"), "{error}");
 }
 
@@ -169,8 +155,8 @@ async fn a_retention_that_keeps_nothing_is_refused() {
 async fn deleted_keys_are_removed_although_they_take_little_space() {
     let root = tempfile::tempdir().expect("a folder");
     let history = HistoryOptions { retention_ms: 1000, ..HistoryOptions::default() };
-    let options = NodeOptions { data_dir: root.path().join("node"), history, ..NodeOptions::default() };
-    let node = Node::start(options).await.expect("starts");
+    let options = Node::builder(root.path().join("node")).history(history);
+    let node = options.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = node.client();
     // Keys that do not compress: 200 KB in all.

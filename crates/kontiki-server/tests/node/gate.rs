@@ -117,7 +117,7 @@ impl Engine for Gated {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_follows_the_map_while_its_disk_is_asked_whether_a_fault_has_passed() {
     let disks = Simulated::new();
-    let node = Node::start_in(disks.env(), options()).await.expect("starts");
+    let node = options().start_in(disks.env()).await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     disks.gate.close();
     disks.engine.fail_next(std::io::ErrorKind::StorageFull);
@@ -146,7 +146,7 @@ async fn a_node_follows_the_map_while_its_disk_is_asked_whether_a_fault_has_pass
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stop_waits_for_what_still_uses_the_data() {
     let disks = Simulated::new();
-    let node = Node::start_in(disks.env(), options()).await.expect("starts");
+    let node = options().start_in(disks.env()).await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     disks.gate.close();
     let mut stopping = tokio::spawn(async move { node.stop().await });

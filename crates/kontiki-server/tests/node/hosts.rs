@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::{Client, WatchOptions};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::ErrorKind;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, timeout};
@@ -16,8 +16,8 @@ use crate::{PATIENCE, all_ready, free_addrs, start_registered, start_when_free, 
 /// The time limit for results that should be immediate, even on a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(1);
 
-fn alone(root: &Path) -> NodeOptions {
-    NodeOptions { data_dir: root.join("node"), listen: "127.0.0.1:0".to_owned(), ..NodeOptions::default() }
+fn alone(root: &Path) -> NodeBuilder {
+    Node::builder(root.join("node")).listen("127.0.0.1:0")
 }
 
 /// Returns a runtime like the one that each `#[tokio::test]` gets.
@@ -28,7 +28,7 @@ fn runtime() -> Runtime {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_a_stopped_node_is_told_at_once() {
     let root = tempfile::tempdir().expect("a folder");
-    let node = Node::start(alone(root.path())).await.expect("starts");
+    let node = alone(root.path()).start().await.expect("starts");
     let client = node.client();
     client.put("a", "1").await.expect("written");
 
@@ -65,7 +65,7 @@ async fn a_client_of_a_stopped_node_is_told_at_once() {
 async fn a_client_of_a_node_that_is_stopped_before_it_serves_is_told_at_once() {
     let root = tempfile::tempdir().expect("a folder");
     // The other members never start.
-    let node = Node::start(three_options(root.path()).remove(0)).await.expect("starts");
+    let node = three_options(root.path()).remove(0).start().await.expect("starts");
     let client = node.client();
     let waiting = tokio::spawn(async move { client.put("a", "1").await });
     assert!(node.ready(Duration::from_millis(100)).await.is_err());
@@ -79,7 +79,7 @@ async fn a_client_of_one_stopped_node_of_three_goes_on_with_the_others() {
     let root = tempfile::tempdir().expect("a folder");
     let mut nodes = Vec::new();
     for options in three_options(root.path()) {
-        nodes.push(Node::start(options).await.expect("starts"));
+        nodes.push(options.start().await.expect("starts"));
     }
 
     all_ready(&nodes).await;
@@ -111,9 +111,9 @@ async fn a_client_of_one_stopped_node_of_three_goes_on_with_the_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_can_be_started_right_after_it_was_dropped() {
     let root = tempfile::tempdir().expect("a folder");
-    let options = NodeOptions { listen: free_addrs(1).remove(0), ..alone(root.path()) };
+    let options = alone(root.path()).listen(free_addrs(1).remove(0));
     for round in 0..5 {
-        let node = Node::start(options.clone()).await.unwrap_or_else(|error| panic!("round {round}: {error}"));
+        let node = options.clone().start().await.unwrap_or_else(|error| panic!("round {round}: {error}"));
         node.client().put("a", round.to_string()).await.expect("written");
         match round % 2 {
             0 => drop(node),
@@ -127,7 +127,7 @@ async fn a_node_can_be_started_right_after_it_was_dropped() {
 fn a_client_outlives_the_runtime_that_it_was_made_in() {
     let root = tempfile::tempdir().expect("a folder");
     let server = Runtime::new().expect("a runtime");
-    let node = server.block_on(Node::start(alone(root.path()))).expect("starts");
+    let node = server.block_on(alone(root.path()).start()).expect("starts");
     let first = runtime();
     let client = first.block_on(Client::connect([node.addr()])).expect("connects");
     first.block_on(client.put("a", "0")).expect("written");
@@ -146,7 +146,7 @@ fn a_client_outlives_the_runtime_that_it_was_made_in() {
 fn a_client_outlives_the_runtime_of_its_node() {
     let root = tempfile::tempdir().expect("a folder");
     let server = Runtime::new().expect("a runtime");
-    let node = server.block_on(Node::start(alone(root.path()))).expect("starts");
+    let node = server.block_on(alone(root.path()).start()).expect("starts");
     let client = node.client();
     server.block_on(client.put("a", "0")).expect("written");
     drop(server);
@@ -201,7 +201,7 @@ fn a_lease_outlives_the_runtime_that_its_client_was_made_in() {
     const TTL: Duration = Duration::from_secs(2);
     let root = tempfile::tempdir().expect("a folder");
     let server = Runtime::new().expect("a runtime");
-    let node = server.block_on(Node::start(alone(root.path()))).expect("starts");
+    let node = server.block_on(alone(root.path()).start()).expect("starts");
     let first = Runtime::new().expect("a runtime");
     let client = first.block_on(Client::connect([node.addr()])).expect("connects");
     let lease = server.block_on(client.lease("a", TTL)).expect("granted");

@@ -44,7 +44,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::NodeStatus;
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::{Error, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -76,10 +76,10 @@ async fn channel(addr: &str) -> Channel {
 }
 
 /// Starts a node as soon as its directory and port are free. A dropped node releases them asynchronously.
-async fn start_when_free(options: &NodeOptions) -> Node {
+async fn start_when_free(options: &NodeBuilder) -> Node {
     let until = Instant::now() + PATIENCE;
     loop {
-        match Node::start(options.clone()).await {
+        match options.clone().start().await {
             Ok(node) => return node,
             Err(error) if Instant::now() > until => panic!("not free in time: {error}"),
             Err(_) => sleep(Duration::from_millis(20)).await,
@@ -88,7 +88,7 @@ async fn start_when_free(options: &NodeOptions) -> Node {
 }
 
 /// Starts nodes, and waits until they are ready and each one's map has this start of all of them.
-async fn start_registered(options: &[NodeOptions]) -> Vec<Node> {
+async fn start_registered(options: &[NodeBuilder]) -> Vec<Node> {
     let nodes = join_all(options.iter().map(start_when_free)).await;
     for node in &nodes {
         node.ready(PATIENCE).await.expect("ready");
@@ -164,16 +164,11 @@ fn error_of(started: Result<Node, Error>) -> Error {
 }
 
 /// Options of three members, each with its directory below `root`.
-fn three_options(root: &std::path::Path) -> Vec<NodeOptions> {
+fn three_options(root: &std::path::Path) -> Vec<NodeBuilder> {
     let addrs = free_addrs(3);
     let members: Vec<_> = (1..).map(NodeId).zip(addrs).collect();
-    let options = |(id, addr): &(NodeId, String)| NodeOptions {
-        data_dir: root.join(id.to_string()),
-        node_id: *id,
-        listen: addr.clone(),
-        members: members.clone(),
-        partitions: 4,
-        ..NodeOptions::default()
+    let options = |(id, addr): &(NodeId, String)| {
+        Node::builder(root.join(id.to_string())).node_id(*id).listen(addr.clone()).members(members.clone()).partitions(4)
     };
     members.iter().map(options).collect()
 }

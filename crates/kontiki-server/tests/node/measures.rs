@@ -2,7 +2,7 @@
 
 use futures::future::try_join_all;
 use kontiki_client::{Client, WriteBatch};
-use kontiki_server::{Node, NodeOptions, RocksOptions};
+use kontiki_server::{Node, NodeBuilder, RocksOptions};
 use kontiki_types::PartitionId;
 use kontiki_types::partitioning::{BoundaryReason, Figures, ReplicaReport, SPLIT_BYTES_MIN, SettingsChange, SplitLimit};
 
@@ -27,10 +27,10 @@ async fn measured(client: &Client) -> Vec<(ReplicaReport, Figures)> {
 async fn a_cluster_without_cuts_splits_by_size_and_keeps_the_leaders_together() {
     let root = tempfile::tempdir().expect("a folder");
     let https = free_addrs(3);
-    let uncut =
-        |(options, http): (NodeOptions, &String)| NodeOptions { partitions: 1, http_listen: Some(http.clone()), ..options };
-    let nodes =
-        try_join_all(three_options(root.path()).into_iter().zip(&https).map(uncut).map(Node::start)).await.expect("all start");
+    let uncut = |(options, http): (NodeBuilder, &String)| options.partitions(1).http(http.clone());
+    let nodes = try_join_all(three_options(root.path()).into_iter().zip(&https).map(uncut).map(NodeBuilder::start))
+        .await
+        .expect("all start");
     try_join_all(nodes.iter().map(|node| node.ready(PATIENCE))).await.expect("ready");
     let client = nodes[0].client();
     // Write everything twice, to check that old versions do not count.
@@ -86,7 +86,7 @@ async fn the_first_reported_sizes_include_values_that_a_small_sample_misses() {
     const BLANK_BYTES: usize = 1_000_000;
     let root = tempfile::tempdir().expect("a folder");
     let engine = RocksOptions { memtable_bytes: 4 << 20, ..RocksOptions::default() };
-    let options = NodeOptions { data_dir: root.path().join("node"), partitions: 1, engine, ..NodeOptions::default() };
+    let options = Node::builder(root.path().join("node")).partitions(1).engine(engine);
     let node = start_when_free(&options).await;
     node.ready(PATIENCE).await.expect("ready");
 

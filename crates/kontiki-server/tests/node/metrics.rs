@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 use kontiki_types::ReadLevel;
 use kontiki_types::namespace::QuotaChange;
 
@@ -122,13 +122,8 @@ fn hold_the_conventions(name: &str, metric: &Metric) {
 async fn all_metrics_hold_the_conventions_and_old_names_say_what_they_are_called_now() {
     let root = tempfile::tempdir().expect("a folder");
     let http = free_addrs(1).remove(0);
-    let options = NodeOptions {
-        data_dir: root.path().join("node"),
-        listen: "127.0.0.1:0".to_owned(),
-        http_listen: Some(http.clone()),
-        ..NodeOptions::default()
-    };
-    let node = Node::start(options).await.expect("starts");
+    let options = Node::builder(root.path().join("node")).listen("127.0.0.1:0").http(http.clone());
+    let node = options.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     // Connect over gRPC, so that the gRPC metrics get samples too.
     let client = kontiki_client::Client::connect([node.addr()]).await.expect("connects");

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures::future::try_join_all;
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder, RaftOptions};
 use kontiki_tls::Secret;
 use tokio::time::{Duration, Instant, sleep};
 
@@ -24,8 +24,8 @@ fn words<'a>(text: &'a str, prefix: &str) -> BTreeSet<&'a str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with(prefix)).collect()
 }
 
-async fn start(options: &[NodeOptions]) -> Vec<Node> {
-    try_join_all(options.iter().cloned().map(Node::start)).await.expect("all start")
+async fn start(options: &[NodeBuilder]) -> Vec<Node> {
+    try_join_all(options.iter().cloned().map(NodeBuilder::start)).await.expect("all start")
 }
 
 /// Waits until one scrape has, for each of `beginnings`, a sample that starts with it after the common metric prefix.
@@ -49,8 +49,7 @@ async fn survivors_of_an_idle_cluster_report_a_dead_node_and_a_lost_majority() {
     let root = tempfile::tempdir().expect("a folder");
     let mut options = three_options(root.path());
     for (options, zone) in options.iter_mut().zip(["a", "a", "b"]) {
-        options.zone = zone.to_owned();
-        options.raft.rest_after_ms = 1000;
+        *options = options.clone().zone(zone).raft(RaftOptions { rest_after_ms: 1000, ..RaftOptions::default() });
     }
     let mut nodes = start(&options).await;
     let healthy =
@@ -81,8 +80,7 @@ async fn the_rules_and_the_dashboard_use_only_metrics_that_nodes_export() {
     // Some metrics have samples only on a node with peers, with a certificate, or with a leader.
     let root = tempfile::tempdir().expect("a folder");
     let secret = Secret::generate().expect("a secret");
-    let mut options = three_options(root.path());
-    options.iter_mut().for_each(|options| options.security.secret = Some(secret.clone()));
+    let options: Vec<_> = three_options(root.path()).into_iter().map(|options| options.secret(secret.clone())).collect();
     let nodes = start(&options).await;
     eventually("a write succeeds", async || nodes[0].client().put("k", "v").await.is_ok()).await;
     let until = Instant::now() + PATIENCE;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 use kontiki_types::{NodeId, PartitionId, ReplicaId};
 use tokio::time::timeout;
 
@@ -16,15 +16,11 @@ fn holds_map(node: &Node) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn first_members_find_it_after_a_restart_and_let_no_empty_disk_begin_from_scratch() {
     let folder = tempfile::tempdir().expect("a folder");
-    let first: Vec<_> =
-        three_options(folder.path()).into_iter().map(|options| NodeOptions { balance: false, ..options }).collect();
-    let later = NodeOptions {
-        data_dir: folder.path().join("later"),
-        listen: free_addrs(1).remove(0),
-        join: vec![first[0].listen.clone()],
-        balance: false,
-        ..NodeOptions::default()
-    };
+    let first: Vec<_> = three_options(folder.path()).into_iter().map(|options| options.balance(false)).collect();
+    let later = Node::builder(folder.path().join("later"))
+        .listen(free_addrs(1).remove(0))
+        .join([first[0].options().listen.clone()])
+        .balance(false);
     let nodes = join_all(first.iter().map(start_when_free)).await;
     let holder = start_when_free(&later).await;
     let client = nodes[0].client();
@@ -35,10 +31,11 @@ async fn first_members_find_it_after_a_restart_and_let_no_empty_disk_begin_from_
     })
     .await;
     eventually("it has moved", async || !nodes.iter().any(holds_map)).await;
-    eventually("they have noted where", async || first.iter().all(|options| options.data_dir.join("MEMBERS").exists())).await;
+    eventually("they have noted where", async || first.iter().all(|options| options.options().data_dir.join("MEMBERS").exists()))
+        .await;
     stop(nodes.into_iter().chain([holder])).await;
 
-    std::fs::remove_dir_all(&first[2].data_dir).expect("wipes");
+    std::fs::remove_dir_all(&first[2].options().data_dir).expect("wipes");
     let nodes = join_all(first.iter().map(start_when_free)).await;
     // The node polls the others twenty times in this period.
     let votes = timeout(Duration::from_secs(1), eventually("it votes", async || holds_map(&nodes[2]))).await;

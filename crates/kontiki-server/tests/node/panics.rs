@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kontiki_server::env::Env;
-use kontiki_server::{HistoryOptions, Node, NodeOptions};
+use kontiki_server::{HistoryOptions, Node};
 
 use crate::{PATIENCE, eventually};
 
@@ -21,8 +21,8 @@ async fn a_loop_that_panics_is_listed_and_the_node_keeps_serving() {
 
     let root = tempfile::tempdir().expect("a folder");
     let history = HistoryOptions { retention_ms: 1000, ..HistoryOptions::default() };
-    let options = NodeOptions { data_dir: root.path().join("node"), history, ..NodeOptions::default() };
-    let node = Node::start_in(env, options).await.expect("starts");
+    let options = Node::builder(root.path().join("node")).history(history);
+    let node = options.start_in(env).await.expect("starts");
     let groups = node.groups().expect("it runs");
     eventually("the first horizon has moved", async || groups.all().iter().any(|group| group.reader().horizon().0 > 0)).await;
     assert_eq!(node.problems().await.expect("listed"), []);

@@ -11,7 +11,7 @@ use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_raft::{Exec, LogWriter};
 use kontiki_server::env::Env;
-use kontiki_server::{AdmissionOptions, Node, NodeOptions};
+use kontiki_server::{AdmissionOptions, Node, NodeBuilder};
 use kontiki_types::{PartitionId, ReadLevel, Version};
 use tokio::sync::watch;
 use tonic::Code;
@@ -23,9 +23,8 @@ const ROWS: usize = 24;
 
 /// Starts a single node with [`ROWS`] rows of half a MiB.
 async fn start(root: &std::path::Path, env: Env, admission: AdmissionOptions) -> Node {
-    let options =
-        NodeOptions { data_dir: root.join("node"), listen: "127.0.0.1:0".to_owned(), admission, ..NodeOptions::default() };
-    let node = Node::start_in(env, options).await.expect("starts");
+    let options = Node::builder(root.join("node")).listen("127.0.0.1:0").admission(admission);
+    let node = options.start_in(env).await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     for at in 0..ROWS {
         node.client().put(format!("row/{at:02}"), vec![7; 512 * 1024]).await.expect("written");
@@ -156,8 +155,8 @@ async fn embedded_calls_that_are_polled_once_leave_room_for_others() {
 async fn paused_streams_that_are_relayed_to_another_node_hold_no_slot() {
     let root = tempfile::tempdir().expect("a folder");
     let mut options = three_options(root.path());
-    options[0].admission.forwards_max = 2;
-    let nodes = futures::future::try_join_all(options.into_iter().map(Node::start)).await.expect("they start");
+    options[0] = options[0].clone().admission(AdmissionOptions { forwards_max: 2, ..AdmissionOptions::default() });
+    let nodes = futures::future::try_join_all(options.into_iter().map(NodeBuilder::start)).await.expect("they start");
     for at in 0..4 {
         nodes[1].client().with_timeout(PATIENCE).put(format!("row/{at}"), vec![7; 512 * 1024]).await.expect("written");
     }

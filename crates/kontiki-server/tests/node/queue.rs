@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use kontiki_client::{Client, ScanOptions, WriteBatch};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 use kontiki_types::{NamespaceId, key};
 use tokio::time::Instant;
 
@@ -58,10 +58,9 @@ async fn no_call_fails_and_the_last_tenth_is_as_fast_as_the_second() {
     let jobs: u64 = std::env::var("JOBS").map_or(2_000_000, |jobs| jobs.parse().expect("JOBS is a number"));
     let per_tenth = (jobs / 10).max(1).next_multiple_of(PUSHED);
     let root = tempfile::tempdir().expect("a folder");
-    let options: Vec<_> =
-        three_options(root.path()).into_iter().map(|options| NodeOptions { partitions: 1, ..options }).collect();
+    let options: Vec<_> = three_options(root.path()).into_iter().map(|options| options.partitions(1)).collect();
     let mut nodes = three::start(&options).await;
-    let client = Client::connect(options.iter().map(|options| options.listen.clone())).await.expect("connects");
+    let client = Client::connect(options.iter().map(|options| options.options().listen.clone())).await.expect("connects");
 
     let mut seconds = Vec::new();
     for tenth in 0..10 {

@@ -1,7 +1,7 @@
 //! A byte quota is enforced by the counted size, also where the data is too large to be counted routinely.
 
 use kontiki_client::WriteBatch;
-use kontiki_server::{Node, NodeOptions, RocksOptions};
+use kontiki_server::{Node, RocksOptions};
 use kontiki_types::namespace::QuotaChange;
 use kontiki_types::{ErrorKind, key};
 
@@ -16,8 +16,7 @@ const ROW_BYTES: u64 = 16 * 1024 + 4 + 18;
 async fn a_namespace_in_table_files_is_full_and_has_room_again_by_its_exact_size() {
     let root = tempfile::tempdir().expect("a folder");
     let engine = RocksOptions { memtable_bytes: 4 << 20, ..RocksOptions::default() };
-    let node =
-        Node::start(NodeOptions { data_dir: root.path().join("node"), engine, ..NodeOptions::default() }).await.expect("starts");
+    let node = Node::builder(root.path().join("node")).engine(engine).start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let quota = QuotaChange::default().bytes((ROWS - 5) * ROW_BYTES);
     let shop = node.client().with_timeout(PATIENCE).create_namespace("shop", quota).await.expect("created");

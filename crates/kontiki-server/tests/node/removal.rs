@@ -5,7 +5,7 @@ use std::path::Path;
 
 use futures::future::try_join_all;
 use kontiki_server::env::Env;
-use kontiki_server::{LogOptions, Node, NodeOptions};
+use kontiki_server::{LogOptions, Node, NodeBuilder};
 use kontiki_storage::engine::{Batch, Engine};
 use kontiki_storage::schema::Key;
 use kontiki_types::{Error, ErrorKind, NodeId, PartitionId};
@@ -14,15 +14,15 @@ use crate::disks::Simulated;
 use crate::{PATIENCE, all_ready, eventually, stop, three_options};
 
 /// Returns the options of three members with balancing disabled.
-fn still_options(root: &Path) -> Vec<NodeOptions> {
+fn still_options(root: &Path) -> Vec<NodeBuilder> {
     let log = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    three_options(root).into_iter().map(|options| NodeOptions { balance: false, log: log.clone(), ..options }).collect()
+    three_options(root).into_iter().map(|options| options.balance(false).log(log.clone())).collect()
 }
 
 /// Starts the nodes, the third on simulated disks, and waits until each one's store is registered.
-async fn start(options: &[NodeOptions], third: &Simulated) -> Vec<Node> {
+async fn start(options: &[NodeBuilder], third: &Simulated) -> Vec<Node> {
     let starts = options.iter().zip([Env::production(), Env::production(), third.env()]);
-    let nodes = try_join_all(starts.map(|(options, env)| Node::start_in(env, options.clone()))).await.expect("all start");
+    let nodes = try_join_all(starts.map(|(options, env)| options.clone().start_in(env))).await.expect("all start");
     all_ready(&nodes).await;
     eventually("all are registered", async || {
         nodes[0]
@@ -68,7 +68,7 @@ async fn a_replica_that_has_stopped_on_a_node_that_answers_is_no_part_of_a_major
     let mut batch = Batch::new();
     batch.put(&Key::<&[u8]>::Replica { partition: broken }.encode(), b"not a replica");
     disks.engine.write(&batch).expect("written");
-    nodes.push(Node::start_in(disks.env(), options[2].clone()).await.expect("its other replicas can be opened"));
+    nodes.push(options[2].clone().start_in(disks.env()).await.expect("its other replicas can be opened"));
     eventually("it says that one replica has stopped", async || {
         nodes[2].status().partitions.iter().any(|partition| partition.id == broken && partition.fault.is_some())
     })

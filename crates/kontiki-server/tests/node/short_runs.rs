@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kontiki_client::{Client, WriteBatch};
 use kontiki_server::env::Env;
-use kontiki_server::{HistoryOptions, LogOptions, Node, NodeOptions};
+use kontiki_server::{HistoryOptions, LogOptions, Node, NodeBuilder};
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::{PartitionId, ReadLevel};
 use tokio::time::sleep;
@@ -17,21 +17,18 @@ use crate::{PATIENCE, eventually, start_registered, start_when_free, stop};
 const HOUR_MS: u64 = 3_600_000;
 const SEGMENT_BYTES: u64 = 256 * 1024;
 
-fn options(root: &Path) -> NodeOptions {
-    NodeOptions {
-        data_dir: root.join("node"),
-        history: HistoryOptions { reclaim_bytes_min: 64 * 1024, ..HistoryOptions::default() },
-        log: LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() },
-        ..NodeOptions::default()
-    }
+fn options(root: &Path) -> NodeBuilder {
+    Node::builder(root.join("node"))
+        .history(HistoryOptions { reclaim_bytes_min: 64 * 1024, ..HistoryOptions::default() })
+        .log(LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() })
 }
 
 /// Starts a node whose wall clock is so many hours ahead.
-async fn start_later(options: &NodeOptions, hours: u64) -> Node {
+async fn start_later(options: &NodeBuilder, hours: u64) -> Node {
     let mut env = Env::production();
     let wall_ms = env.wall_ms.clone();
     env.wall_ms = Arc::new(move || wall_ms() + hours * HOUR_MS);
-    Node::start_in(env, options.clone()).await.expect("starts")
+    options.clone().start_in(env).await.expect("starts")
 }
 
 fn client(node: &Node) -> Client {
@@ -46,8 +43,8 @@ async fn overwrite(node: &Node, times: u64) {
 }
 
 /// Returns the names of the log's segments.
-fn segments(options: &NodeOptions) -> Vec<String> {
-    let entries = std::fs::read_dir(options.data_dir.join("log")).expect("a log");
+fn segments(options: &NodeBuilder) -> Vec<String> {
+    let entries = std::fs::read_dir(options.options().data_dir.join("log")).expect("a log");
     let names = entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
     names.filter(|name| name.contains("segment")).collect()
 }
@@ -63,7 +60,7 @@ async fn a_single_node_whose_start_count_was_reset_serves_and_registers_a_higher
     stop(nodes).await;
 
     // A directory without this file counts from zero, like one that has been rejected.
-    std::fs::remove_file(options[0].data_dir.join("STARTS")).expect("removed");
+    std::fs::remove_file(options[0].options().data_dir.join("STARTS")).expect("removed");
     for _ in 0..2 {
         let nodes = start_registered(&options).await;
         assert!(nodes[0].held_map().nodes[0].incarnation.starts > registered.starts);

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use kontiki_client::{Dial, Io, TcpDial};
 use kontiki_raft::{Exec, LogWriter};
 use kontiki_server::env::{DataDir, DataDirs, Env};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::sleep;
@@ -70,12 +70,12 @@ fn spreading() -> Env {
     Env { data_dirs: Arc::new(Spreading(env.data_dirs)), ..env }
 }
 
-async fn start(options: NodeOptions, slow: Option<Arc<AtomicBool>>) -> Node {
+async fn start(options: NodeBuilder, slow: Option<Arc<AtomicBool>>) -> Node {
     let mut env = spreading();
     if let Some(slow) = slow {
         env.dial = Arc::new(SlowDial(slow));
     }
-    Node::start_in(env, options).await.expect("starts")
+    options.start_in(env).await.expect("starts")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,7 +123,7 @@ async fn a_node_whose_disk_was_slow_leads_again_though_nothing_is_written() {
         if at == 2 {
             env.exec = Arc::new(SlowDisk(slower_ms.clone(), env.exec));
         }
-        nodes.push(Node::start_in(env, options).await.expect("starts"));
+        nodes.push(options.start_in(env).await.expect("starts"));
     }
 
     all_ready(&nodes).await;

@@ -1,7 +1,7 @@
 //! Neither a requested split nor an automatic one makes the appends of a lock or a queue fail.
 
 use kontiki_client::{Client, WriteBatch};
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 use kontiki_types::ErrorKind;
 use kontiki_types::lease::append_slot;
 use kontiki_types::partitioning::{SPLIT_BYTES_MIN, SettingsChange, SplitLimit};
@@ -9,8 +9,8 @@ use kontiki_types::partitioning::{SPLIT_BYTES_MIN, SettingsChange, SplitLimit};
 use crate::{PATIENCE, eventually};
 
 async fn start(root: &tempfile::TempDir) -> (Node, Client) {
-    let options = NodeOptions { data_dir: root.path().join("node"), partitions: 1, ..NodeOptions::default() };
-    let node = Node::start(options).await.expect("starts");
+    let options = Node::builder(root.path().join("node")).partitions(1);
+    let node = options.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = node.client().with_timeout(PATIENCE);
     (node, client)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
-use kontiki_server::{LogRetention, Node, NodeBuilder, NodeOptions, RaftOptions};
+use kontiki_server::{LogRetention, Node, NodeBuilder, RaftOptions, SnapshotOptions};
 use kontiki_types::command::Route;
 use kontiki_types::read::ReadData;
 use kontiki_types::{Bytes, ErrorKind, NamespaceId, NodeId, PartitionId, Read, ReadLevel, Token, Version, key};
@@ -17,20 +17,15 @@ use tokio::time::{Instant, timeout};
 
 use crate::{PATIENCE, all_ready, channel, eventually, free_addrs, http_get, leading, start_when_free, stop, three_options};
 
-pub(crate) async fn start(options: &[NodeOptions]) -> Vec<Node> {
-    let nodes = try_join_all(options.iter().cloned().map(Node::start)).await.expect("all start");
+pub(crate) async fn start(options: &[NodeBuilder]) -> Vec<Node> {
+    let nodes = try_join_all(options.iter().cloned().map(NodeBuilder::start)).await.expect("all start");
     all_ready(&nodes).await;
     nodes
 }
 
-/// Starts nodes with settings that only the builder has.
-pub(crate) async fn start_with(options: &[NodeOptions], set: fn(NodeBuilder) -> NodeBuilder) -> Vec<Node> {
-    let starts = options.iter().map(|options| {
-        let mut builder = Node::builder(&options.data_dir).node_id(options.node_id);
-        *builder.options() = options.clone();
-        set(builder).start()
-    });
-    try_join_all(starts).await.expect("all start")
+/// Starts nodes with one more setting.
+pub(crate) async fn start_with(options: &[NodeBuilder], set: fn(NodeBuilder) -> NodeBuilder) -> Vec<Node> {
+    try_join_all(options.iter().map(|options| set(options.clone()).start())).await.expect("all start")
 }
 
 fn leader(node: &Node, partition: PartitionId) -> Option<NodeId> {
@@ -80,7 +75,7 @@ async fn any_node_takes_any_call_and_knows_the_others() {
 async fn leaders_go_to_the_preferred_zone() {
     let root = tempfile::tempdir().expect("a folder");
     let mut options = three_options(root.path());
-    options[2].zone = "near".to_owned();
+    options[2] = options[2].clone().zone("near");
     let nodes = start_with(&options, |node| node.leader_zone("near")).await;
     eventually("n3 leads all user partitions", async || (2..=5).all(|id| leader(&nodes[2], PartitionId(id)) == Some(NodeId(3))))
         .await;
@@ -99,7 +94,7 @@ async fn leaders_spread_and_go_where_they_are_sent() {
     stop(nodes).await;
 
     // Disable the balancer, so that nothing moves by itself.
-    let options: Vec<_> = options.into_iter().map(|options| NodeOptions { balance: false, ..options }).collect();
+    let options: Vec<_> = options.into_iter().map(|options| options.balance(false)).collect();
     let nodes = start(&options).await;
     let client = nodes[0].client();
     let partition = PartitionId(3);
@@ -173,7 +168,7 @@ async fn nobody_waits_until_a_dead_leader_is_missed() {
     let root = tempfile::tempdir().expect("a folder");
     let patient = RaftOptions { election_min_ms: 10_000, election_max_ms: 15_000, ..RaftOptions::default() };
     let options = three_options(root.path()).into_iter();
-    let options: Vec<_> = options.map(|options| NodeOptions { raft: patient.clone(), balance: false, ..options }).collect();
+    let options: Vec<_> = options.map(|options| options.raft(patient.clone()).balance(false)).collect();
     let mut nodes = start(&options).await;
     let led = leader(&nodes[0], PartitionId(3)).expect("ready");
     let at = nodes.iter().position(|node| node.id() == led).expect("one of them");
@@ -220,8 +215,8 @@ async fn a_wiped_node_is_a_new_one_and_what_comes_back_as_the_old_one_is_kept_ou
     let wiped = nodes.pop().expect("node 3");
     wiped.stop().await;
     let kept = root.path().join("kept");
-    std::fs::rename(&options[2].data_dir, &kept).expect("taken away");
-    let new = Node::start(options[2].clone()).await.expect("it joins as a new node");
+    std::fs::rename(&options[2].options().data_dir, &kept).expect("taken away");
+    let new = options[2].clone().start().await.expect("it joins as a new node");
     assert_eq!(new.id(), NodeId(4));
 
     eventually("the old number is given up", async || {
@@ -232,8 +227,7 @@ async fn a_wiped_node_is_a_new_one_and_what_comes_back_as_the_old_one_is_kept_ou
 
     // The old directory turns up again, and is started alongside its replacement.
     let listen = free_addrs(1).remove(0);
-    let advertise = Some(listen.clone());
-    let old = Node::start(NodeOptions { data_dir: kept, listen, advertise, ..options[2].clone() }).await.expect("it starts");
+    let old = options[2].clone().data_dir(kept).listen(&listen).advertise(listen).start().await.expect("it starts");
     eventually("it is told", async || old.fault().is_some()).await;
 
     let fault = old.fault().unwrap_or_default();
@@ -248,9 +242,9 @@ async fn a_wiped_node_is_a_new_one_and_what_comes_back_as_the_old_one_is_kept_ou
 async fn members_that_were_given_different_clusters_do_not_mix() {
     let root = tempfile::tempdir().expect("a folder");
     let mut options = three_options(root.path());
-    options[1].cluster_name = "other".to_owned();
-    options[2].cluster_name = "third".to_owned();
-    let nodes = try_join_all(options.iter().cloned().map(Node::start)).await.expect("each alone is fine");
+    options[1] = options[1].clone().cluster_name("other");
+    options[2] = options[2].clone().cluster_name("third");
+    let nodes = try_join_all(options.iter().cloned().map(NodeBuilder::start)).await.expect("each alone is fine");
     let error = nodes[0].ready(Duration::from_secs(2)).await.expect_err("no majority");
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("the map is not known yet"), "{error}");
@@ -264,9 +258,9 @@ async fn a_node_that_was_away_for_long_is_caught_up_by_a_snapshot() {
     let root = tempfile::tempdir().expect("a folder");
     let mut options = three_options(root.path());
     for options in &mut options {
-        options.log_retention = LogRetention { entries_per_group: 16, every_ms: 20, ..LogRetention::default() };
-        options.snapshots.chunk_bytes = 4096;
-        options.http_listen = Some("127.0.0.1:0".to_owned());
+        let retention = LogRetention { entries_per_group: 16, every_ms: 20, ..LogRetention::default() };
+        let snapshots = SnapshotOptions { chunk_bytes: 4096, ..SnapshotOptions::default() };
+        *options = options.clone().log_retention(retention).snapshots(snapshots).http("127.0.0.1:0");
     }
 
     let mut nodes = start(&options).await;
@@ -329,9 +323,9 @@ async fn a_member_that_answers_behind_another_name_stays_where_it_is() {
     let root = tempfile::tempdir().expect("a folder");
     let mut options = three_options(root.path());
     options.truncate(2);
-    options.iter_mut().for_each(|options| options.members.clear());
+    options.iter_mut().for_each(|options| *options = options.clone().members(Vec::<(NodeId, String)>::new()));
 
-    let behind = options[0].listen.clone();
+    let behind = options[0].options().listen.clone();
     let before = free_addrs(1).remove(0);
     let balancer = TcpListener::bind(&before).await.expect("it is free");
     let (ended, mut looks) = mpsc::unbounded_channel();
@@ -346,7 +340,7 @@ async fn a_member_that_answers_behind_another_name_stays_where_it_is() {
         }
     });
 
-    options[1].join.push(before);
+    options[1] = options[1].clone().join([before]);
     let nodes = start(&options).await;
     let map = async || nodes[1].client().refresh_map().await.expect("it is known");
     eventually("the map has both", async || map().await.nodes.len() == 2).await;
@@ -359,7 +353,7 @@ async fn a_member_that_answers_behind_another_name_stays_where_it_is() {
 
     let map = map().await;
     let found: Vec<_> = map.nodes.iter().map(|node| &node.addr).collect();
-    let told: Vec<_> = options.iter().map(|options| &options.listen).collect();
+    let told: Vec<_> = options.iter().map(|options| &options.options().listen).collect();
     assert_eq!(found, told);
 
     carrying.abort();

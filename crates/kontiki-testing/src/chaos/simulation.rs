@@ -266,7 +266,7 @@ fn correct_clocks(cluster: &Cluster) {
 }
 
 async fn connect(cluster: &Cluster) -> Outcome<Client> {
-    let secret = cluster.shared.hosts[0].options().security.secret.clone();
+    let secret = cluster.shared.hosts[0].builder().options().security.secret.clone();
     Ok(cluster.client_with(ClientOptions { secret, ..ClientOptions::default() }).await?)
 }
 

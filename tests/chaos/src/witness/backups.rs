@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kontiki::{Node, NodeOptions, SecurityOptions};
+use kontiki::{Node, NodeBuilder};
 use kontiki_client::{Client, ScanOptions};
 use kontiki_tests::program;
 use kontiki_types::lease::Lifetime;
@@ -214,9 +214,8 @@ impl Job {
             return Err(format!("it cannot be restored: {}", said(&ended)));
         }
         // Run the node in this process, so that it cannot outlive the run.
-        let security = SecurityOptions { secret: self.common.secret.clone(), ..SecurityOptions::default() };
-        let options = NodeOptions { data_dir: data_dir.clone(), security, ..NodeOptions::default() };
-        let node = Node::start(options).await.map_err(|error| format!("the restored node does not start: {error}"))?;
+        let builder = self.common.secret.clone().into_iter().fold(Node::builder(&data_dir), NodeBuilder::secret);
+        let node = builder.start().await.map_err(|error| format!("the restored node does not start: {error}"))?;
         let compared = self.compare(&node.client().with_timeout(PATIENCE), expected).await;
         node.stop().await;
         compared.and(remove(&data_dir))

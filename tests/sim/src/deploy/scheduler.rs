@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_server::env::Env;
-use kontiki_server::{LogOptions, NodeOptions};
+use kontiki_server::{LogOptions, Node};
 use kontiki_testing::clock;
 use kontiki_testing::dice::Dice;
 use kontiki_testing::host::{Death, Host, Pace};
@@ -288,15 +288,11 @@ fn surge(plan: &Plan) -> usize {
 }
 
 fn host(plan: &Plan, machine: usize, story: &Arc<Story>) -> Arc<Host> {
-    let options = NodeOptions {
-        data_dir: "/instance".into(),
-        listen: format!("0.0.0.0:{PORT}"),
-        dead_after: Duration::from_millis(plan.dead_after_ms),
-        boundaries: (1..plan.partitions).map(|partition| partition.to_string().into()).collect(),
-        // The disks are in memory.
-        log: LogOptions { segment_bytes: 256 * 1024, ..LogOptions::default() },
-        ..NodeOptions::default()
-    };
+    let options = Node::builder("/instance")
+        .listen(format!("0.0.0.0:{PORT}"))
+        .dead_after(Duration::from_millis(plan.dead_after_ms))
+        .boundaries((1..plan.partitions).map(|partition| partition.to_string()))
+        .log(LogOptions { segment_bytes: 256 * 1024, ..LogOptions::default() });
 
     let pace = Pace { sync_ms_max: 2, work_ms_max: 4 };
     let host = Host::new(plan.seed, machine_name(machine), options, pace, Arc::clone(story));

@@ -163,7 +163,7 @@ fn held_map(host: &Host) -> Result<Option<PartitionMap>, String> {
 
 /// Returns whether the machine hosts one of the initial voters of the system partition.
 fn begins_clusters(host: &Host) -> bool {
-    let replicas = u64::from(host.options().replicas);
+    let replicas = u64::from(host.builder().options().replicas);
     let id = if host.who().node == NodeId::default() { host.node } else { host.who().node };
     (1..=replicas.saturating_sub(1) | (replicas & 1)).contains(&id.0)
 }

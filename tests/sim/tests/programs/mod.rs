@@ -41,7 +41,7 @@ where
 }
 
 fn check_seed(seed: u64, programs: u64) {
-    let builder = Cluster::builder().seed(seed).boundaries(BOUNDARIES).options(|options| options.balance = false);
+    let builder = Cluster::builder().seed(seed).boundaries(BOUNDARIES).configure(|node| node.balance(false));
     builder.within(Duration::from_secs(600)).run(async move |cluster| {
         let mut dice = Dice::of(seed, "programs");
         let client = cluster.client().await?;

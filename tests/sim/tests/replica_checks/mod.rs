@@ -28,7 +28,7 @@ enum Found {
 
 /// Returns a cluster with rebalancing disabled, so that the first node stays the leader.
 fn steady() -> Builder {
-    Cluster::builder().options(|options| options.balance = false)
+    Cluster::builder().configure(|node| node.balance(false))
 }
 
 /// Corrupts a record on the replicas at these positions, where 0 is the leader, and expects exactly those replicas to be
@@ -107,7 +107,7 @@ fn one_of_three_replicas_on_five_nodes_is_replaced() {
 
 #[test]
 fn two_of_five_replicas_that_agree_with_each_other_are_replaced() {
-    finds_and_repairs(Cluster::builder().nodes(5).options(|options| options.replicas = 5), &[0, 3], Found::OnRequest);
+    finds_and_repairs(Cluster::builder().nodes(5).configure(|node| node.replicas(5)), &[0, 3], Found::OnRequest);
 }
 
 #[test]
@@ -161,10 +161,7 @@ fn a_restart_of_all_nodes_compares_the_replicas_and_a_rolling_one_does_not() {
 fn a_requested_check_keeps_a_replica_that_differs_until_it_is_told_to_discard_it() {
     // The first node leads. At the lower level, the client finds a diverged replica without the leader.
     for (node, level) in [(N3, Level::NEWEST), (N1, Level::NEWEST), (N3, Level::WRITE_LIMITS)] {
-        let builder = Cluster::builder().options(move |options| {
-            options.balance = false;
-            options.level_max = level;
-        });
+        let builder = Cluster::builder().configure(move |node| node.balance(false).level_max(level));
         run(builder.machines(|host| host.set_check_period(Duration::MAX)), move |scene| async move {
             let before = scene.descriptor().await?;
             let wrong = vec![*before.replica_on(node).ok_or("it has one")?];
@@ -331,7 +328,7 @@ fn a_view_is_released_when_its_check_ends_or_is_abandoned() {
 
 #[test]
 fn nothing_is_proposed_below_the_level_of_replica_checks() {
-    let builder = steady().options(|options| options.level_max = Level::FEW_PARTITIONS);
+    let builder = steady().configure(|node| node.level_max(Level::FEW_PARTITIONS));
     run(builder.machines(|host| host.set_check_period(Duration::from_secs(1))), |scene| async move {
         let error = scene.client.with_timeout(Duration::from_secs(3)).check_replicas().next().await.expect_err("too early");
         assert!(error.to_string().contains("replica checks need cluster level 14"), "{error}");

@@ -17,11 +17,12 @@ pub(super) fn play(schedule: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send
 
 /// Like [`play`], on a cluster that stays at a level.
 pub(super) fn play_at(level: Level, schedule: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
-    let builder = Cluster::builder().boundaries(["m"]).options(move |options| {
-        options.level_max = level;
-        options.balance = false;
-        options.log_retention.entries_per_group = 16;
-        options.log_retention.every_ms = 100;
+    let builder = Cluster::builder().boundaries(["m"]).configure(move |node| {
+        node.level_max(level).balance(false).log_retention(kontiki_server::LogRetention {
+            entries_per_group: 16,
+            every_ms: 100,
+            ..Default::default()
+        })
     });
     builder.run(|cluster| async move {
         situations::begin(None);

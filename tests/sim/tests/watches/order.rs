@@ -98,7 +98,7 @@ async fn longest_delay(client: Client) -> Result<Duration, Error> {
 
 #[test]
 fn an_event_does_not_wait_for_idle_partitions_at_any_node() {
-    let builder = Cluster::builder().boundaries(["b", "c"]).options(|options| options.balance = false);
+    let builder = Cluster::builder().boundaries(["b", "c"]).configure(|node| node.balance(false));
     builder.latency(Duration::from_millis(1)).fsync(Duration::from_millis(2)).run(async |cluster| {
         let client = cluster.client().await?;
         for partition in 2..5 {

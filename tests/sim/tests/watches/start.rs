@@ -22,7 +22,7 @@ async fn values(mut watch: Watch) -> Outcome<Vec<Bytes>> {
 
 #[test]
 fn a_write_of_the_same_client_may_overtake_the_start() {
-    Cluster::builder().boundaries(["m"]).options(|options| options.balance = false).run(async |cluster| {
+    Cluster::builder().boundaries(["m"]).configure(|node| node.balance(false)).run(async |cluster| {
         let client = cluster.client().await?;
         client.transfer_leader(PartitionId(2), NodeId(1)).await?;
         client.transfer_leader(PartitionId(3), NodeId(2)).await?;

@@ -252,7 +252,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::{Node, NodeOptions};
+    use crate::Node;
 
     #[test]
     fn each_member_is_asked_first_in_its_turn() {
@@ -314,9 +314,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn nobody_believes_the_map_of_another_cluster() {
         let folder = tempfile::tempdir().expect("a folder");
-        let options =
-            NodeOptions { data_dir: folder.path().join("other"), listen: "127.0.0.1:0".to_owned(), ..NodeOptions::default() };
-        let other = Node::start(options).await.expect("starts");
+        let options = Node::builder(folder.path().join("other")).listen("127.0.0.1:0");
+        let other = options.start().await.expect("starts");
         other.ready(Duration::from_secs(30)).await.expect("ready");
         let addr = other.addr();
         let dial: Arc<dyn Dial> = Arc::new(TcpDial);

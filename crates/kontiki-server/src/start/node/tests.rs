@@ -8,7 +8,7 @@ use kontiki_types::namespace::{QuotaChange, Selection};
 use tokio::time::{sleep, timeout};
 
 use super::Node;
-use crate::{NodeOptions, RocksOptions};
+use crate::RocksOptions;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -35,14 +35,11 @@ async fn unverified(client: &Client) -> [bool; 2] {
 #[tokio::test(flavor = "multi_thread")]
 async fn sizes_are_reported_as_unverified_while_the_allowance_is_spent() {
     let folder = tempfile::tempdir().expect("a folder");
-    let options = NodeOptions {
-        data_dir: folder.path().join("node"),
-        listen: "127.0.0.1:0".to_owned(),
-        partitions: 1,
-        engine: RocksOptions { memtable_bytes: 4 << 20, ..RocksOptions::default() },
-        ..NodeOptions::default()
-    };
-    let node = Node::start(options).await.expect("starts");
+    let options = Node::builder(folder.path().join("node"))
+        .listen("127.0.0.1:0")
+        .partitions(1)
+        .engine(RocksOptions { memtable_bytes: 4 << 20, ..RocksOptions::default() });
+    let node = options.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = Client::connect([node.addr()]).await.expect("connects").with_timeout(PATIENCE);
     let tenant = client.create_namespace("tenant", QuotaChange::default()).await.expect("created");
