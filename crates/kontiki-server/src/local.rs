@@ -21,6 +21,7 @@ mod pinned;
 mod report;
 mod reshape;
 mod route;
+mod turns;
 mod txn;
 mod watch;
 
@@ -43,7 +44,7 @@ use kontiki_types::pinned::{Answer as PinnedAnswer, Call as PinnedCall, Query};
 use kontiki_types::read::ReadData;
 use kontiki_types::report::{CallReport, Stage};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
@@ -55,7 +56,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::report::Timed;
 use crate::cluster::access::access_change;
-use crate::cluster::members::changes;
+use crate::cluster::members::{changes, floor};
 use crate::cluster::namespaces::{pinning, usage};
 use crate::state::admission::SMALL_ROWS_MAX;
 use crate::state::meters::InFlight;
@@ -80,6 +81,8 @@ pub(crate) struct Local {
     /// Whether only the node's own loops call this endpoint. They get the map before the node is verified, because they are what
     /// verifies a node that has moved.
     is_internal: bool,
+    /// Whether the current call is served although the cluster has not reached the floor.
+    works_below_floor: bool,
     /// The caller's limit on the response to a get. Rows beyond it are not delivered, and so are not charged to a quota.
     pub(crate) rows_bytes_max: u32,
 }
@@ -88,7 +91,15 @@ impl Local {
     /// An endpoint for this process.
     pub(crate) fn new(this: ThisNode) -> Self {
         let origin = Origin::EMBEDDED;
-        Self { this, origin, on_follower: false, is_unconfirmed: false, is_internal: false, rows_bytes_max: u32::MAX }
+        Self {
+            this,
+            origin,
+            on_follower: false,
+            is_unconfirmed: false,
+            is_internal: false,
+            works_below_floor: false,
+            rows_bytes_max: u32::MAX,
+        }
     }
 
     /// An endpoint for the node's own loops.
@@ -261,6 +272,9 @@ impl Local {
         }
 
         let since = Instant::now();
+        if !self.this.level.allows(Level::OLDEST) && !self.works_below_floor {
+            Box::pin(floor::admit(&self.this, within)).await?;
+        }
         if self.this.authorizer.lags_behind(&self.origin) {
             Box::pin(self.this.authorizer.catch_up(&self.origin)).await?;
         }
@@ -389,6 +403,17 @@ impl Endpoint for Local {
         }
         let is_inline = is_counted || (!is_page && self.origin.link.is_some());
         self.admitted(is_inline.then_some(InlineShare::FREE), CallError::unavailable, call)
+    }
+
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        keys: Vec<Bytes>,
+        turn: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        self.serve_in_turn(route, level, keys, turn, timeout)
     }
 
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {
@@ -641,7 +666,8 @@ impl Endpoint for Local {
     }
 
     fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {
-        let local = self.clone();
+        // A cluster rises to the floor only once its dead members are removed, and those that have moved are found.
+        let local = Self { works_below_floor: true, ..self.clone() };
         let work = async move |local: &Self| {
             local.authorize("change_cluster", if matches!(change, ClusterChange::Join(_)) { Need::Node } else { Need::Admin })?;
             let joined =

@@ -4,6 +4,7 @@
 
 mod parts;
 mod spans;
+mod turn;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::spans::Spans;
+pub use self::turn::{TURNS_MAX, TurnRequest};
 use crate::NamespaceId;
 use crate::lease::{EndStep, LeaseId};
 use crate::pinned::{Answer, PinnedStep, Refusal, Revision};
@@ -190,19 +192,12 @@ pub enum Step<B> {
 }
 
 impl<B> Step<B> {
-    /// The cluster level that introduced this kind of step.
+    /// Returns the cluster level that the step requires.
     pub fn level(&self) -> Level {
         match self {
             Self::Write(write) => write.level(),
-            Self::Txn(_, step) if matches!(**step, TxnStep::PreparePage { .. } | TxnStep::CommitPage(_)) => Level::CATCH_UP,
-            Self::Ends(_, step) if matches!(**step, EndStep::TrackGrants | EndStep::Superseded { .. }) => Level::CATCH_UP,
-            Self::Ends(_, step) if matches!(**step, EndStep::Purge { .. }) => Level::HARDENING,
-            Self::Txn(_, step) => {
-                let own = if step.leases().is_some() { Level::HARDENING } else { Level::TRANSACTIONS };
-                step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(own, Level::max)
-            }
-            Self::Ends(..) => Level::LEASES,
-            Self::Pinned(step) => step.change.level(),
+            Self::Txn(_, step) => step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(Level::OLDEST, Level::max),
+            Self::Ends(..) | Self::Pinned(_) => Level::OLDEST,
         }
     }
 

@@ -10,8 +10,8 @@ use kontiki_server::Node;
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::progress;
+use kontiki_types::NodeId;
 use kontiki_types::namespace::QuotaChange;
-use kontiki_types::{Bytes, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::case::{Case, cuts};

@@ -261,7 +261,6 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         .listen(format!("0.0.0.0:{PORT}"))
         .advertise(addr(&name))
         .dead_after(Duration::from_millis(plan.dead_after_ms))
-        .level_max(plan.level_max)
         .boundaries(plan.letters().into_iter().skip(1).map(|letter| letter.to_string()))
         .log(plan.log.clone())
         .log_retention(plan.retention.clone())

@@ -6,14 +6,15 @@ use std::time::Duration;
 use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStep};
+use kontiki_types::txn::{Branch, Outcome, ReadRange, StepReply, Txn, TxnStep};
 use kontiki_types::{
-    Bytes, CallError, Level, Op, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits,
+    Bytes, CallError, Op, PartitionId, Read, Reject, RequestId, Version, Write, WriteReply, counter, key, limits,
 };
 
 use super::Local;
 use crate::cluster::namespaces::full;
 use crate::cluster::replicas::disk_space;
+use crate::state::turns::Ending;
 use crate::txn::coordinator;
 
 /// How long a `Prepare` waits for locks. That is long enough for many commits, but short enough that waiting transaction steps do
@@ -41,7 +42,6 @@ impl Local {
     ) -> Result<(Branch, WriteReply), CallError> {
         // Authorize both branches, because the branch is chosen only when the write is applied.
         limits::check_txn(txn)?;
-        self.check_limits_of_level(txn)?;
         self.this.authorizer.check_namespace(txn.namespace())?;
         self.authorize("write", Need::Write(&txn.write))?;
         if let Some(ops) = &txn.otherwise {
@@ -67,8 +67,7 @@ impl Local {
         };
         // If the write uses a lease that is stored in another partition, that partition has to take part, which makes the write a
         // transaction. So does a range delete, because only a transaction's steps refuse to delete part of a range.
-        let needs_steps = (has_remote_lease && self.this.level.allows(Level::HARDENING))
-            || (txn.needs_whole_ranges() && !group.descriptor().is_pinned());
+        let needs_steps = has_remote_lease || (txn.needs_whole_ranges() && !group.descriptor().is_pinned());
         let is_plain = is_local && !needs_steps;
         if is_local && !is_plain && txn.write.request.is_none() {
             return Box::pin(self.commit_in_own_session(&group, taken(txn), within)).await;
@@ -93,8 +92,15 @@ impl Local {
             let bytes = txn.size_bytes();
             let _admitted = self.this.admission.write(bytes)?;
             let _in_flight = self.this.meters.write(route.partition, &txn.write, bytes);
+            // A write without conditions is no transaction's commit.
+            let turns = self.this.transactions.turns();
+            let ending = if txn.write.conditions.is_empty() { Ending::default() } else { turns.ending_with(txn.ops()) };
+
             // Wait for locks for only half the timeout, so that a write that gives up is known not to be applied.
             let written = group.write_after(taken_write(&mut txn.write), txn.after, within / 2).await;
+            if written.is_ok() {
+                turns.note_written(ending);
+            }
             self.with_successors(&group, route, written).map(|reply| (Branch::Then, reply))
         } else {
             Box::pin(self.coordinate(&group, route, taken(txn), others, within)).await
@@ -107,19 +113,6 @@ impl Local {
             self.this.metrics.txn.conflicts.inc();
         }
         committed
-    }
-
-    /// Applies the lower limits of a cluster that has not reached the raised ones.
-    fn check_limits_of_level(&self, txn: &Txn) -> Result<(), CallError> {
-        let level = &self.this.level;
-        if level.allows(Level::WRITE_LIMITS) {
-            return Ok(());
-        }
-
-        let Err(reject) = limits::check_unraised(txn) else { return Ok(()) };
-        // A new cluster is about to leave the first level, so its callers retry.
-        let is_new = level.now() == Level::FIRST && level.known() >= Level::WRITE_LIMITS;
-        if is_new { level.check(Level::WRITE_LIMITS) } else { Err(reject.into()) }
     }
 
     /// Checks that each partition to which the write may add data has room for it.
@@ -181,9 +174,8 @@ impl Local {
             return Err(self.stale(group, route));
         }
 
-        self.this.level.check(Level::TRANSACTIONS)?;
         // Refuse before any participant takes locks, or is sent an operation that it cannot decode.
-        if let Some(level) = txn.ops().map(|op| op.level()).max().filter(|level| *level >= Level::COUNTERS) {
+        if let Some(level) = txn.ops().map(|op| op.level()).max() {
             self.this.level.check(level)?;
         }
 
@@ -225,7 +217,7 @@ impl Local {
         within: Duration,
     ) -> Result<StepReply, CallError> {
         self.authorize("Kv/Step", Need::Node)?;
-        if matches!(&step, TxnStep::Abort { txn } if self.this.transactions.preparing.lock().contains(txn)) {
+        if matches!(&step, TxnStep::Abort { txn } if self.this.transactions.is_preparing(txn)) {
             return Err(CallError::unavailable("the transaction is not abandoned: its coordinator is still sending its parts"));
         }
 
@@ -247,6 +239,21 @@ impl Local {
         {
             Box::pin(self.check_reached(&group, commit.vote.version, group.version_max())).await?;
         }
-        self.with_successors(&group, route, group.step(route.epoch, step, wait).await)
+
+        let turns = self.this.transactions.turns();
+        let ending = step.part().map(|part| turns.ending_with(part.ops())).unwrap_or_default();
+        let reply = group.step(route.epoch, step, wait).await;
+        if reply.as_ref().is_ok_and(has_written) {
+            turns.note_written(ending);
+        }
+        self.with_successors(&group, route, reply)
+    }
+}
+
+/// Returns whether a step has left rows, or write intents, for which the next read waits.
+fn has_written(reply: &StepReply) -> bool {
+    match reply {
+        StepReply::Voted(vote) => vote.version > Version::ZERO && vote.unmet.is_none(),
+        reply => matches!(reply, StepReply::Decided { outcome: Outcome::Applied(_), .. }),
     }
 }

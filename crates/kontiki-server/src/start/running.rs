@@ -381,7 +381,7 @@ mod tests {
         let start = (&identity, &lineage, true);
         let level = level::open(dir.as_ref(), Level::NEWEST).expect("known");
         let level = ClusterLevel::new(level, Level::NEWEST);
-        let settings = Settings::check(env, options, BuilderOptions::default()).expect("valid");
+        let settings = Settings::check(env, options).expect("valid");
         let ground = Ground::open(&settings, start, &level, dir, (&map, &peers), changed).await.expect("opens");
         let known: Vec<Option<StoreId>> = map.current().nodes.iter().map(|info| info.store).collect();
         assert_eq!(known, [Some(identity.store)]);

@@ -63,8 +63,8 @@ fn nonsense_is_named_with_its_value_and_a_way_out() {
             &["admission.scans_max is 1844", "to 1048576"],
         ),
         (NodeOptions { admission: Some(admission(1, 1)), ..lone() }, &["admission.write_bytes_max is 1;"]),
-        (NodeOptions { level_max: Level(0), ..lone() }, &["level_max is 0", "levels 1 to "]),
-        (NodeOptions { level_max: Level(255), ..lone() }, &["level_max is 255", "levels 1 to "]),
+        (NodeOptions { level_max: Level(16), ..lone() }, &["level_max is 16", "levels 17 to "]),
+        (NodeOptions { level_max: Level(255), ..lone() }, &["level_max is 255", "levels 17 to "]),
         (NodeOptions { raft: RaftOptions { heartbeat_ms: 5000, ..RaftOptions::default() }, ..lone() }, &["heartbeat_ms is 5000"]),
     ];
 
