@@ -128,17 +128,17 @@ pub trait Endpoint: Send + Sync + 'static {
     /// level.
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply>;
 
-    /// Reads keys for a transaction, which first waits for its turn on those that are busy. Also returns the positions of the keys
+    /// Reads for a transaction, which first waits for its turn on busy keys. Also returns the positions of those `turn_keys`
     /// whose turns it then holds. Only a leader grants turns.
     fn read_in_turn(
         &self,
         route: Route,
         level: ReadLevel,
-        keys: Vec<Bytes>,
+        read: Read,
         _turn: TurnRequest,
         timeout: Duration,
     ) -> Answer<(ReadReply, Vec<u32>)> {
-        Box::pin(self.read(route, level, Read::Get { keys }, timeout).map_ok(|reply| (reply, Vec::new())))
+        Box::pin(self.read(route, level, read, timeout).map_ok(|reply| (reply, Vec::new())))
     }
 
     /// Advances the partition's clock to at least `to`, and returns the clock (leader only).

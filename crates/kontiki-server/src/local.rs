@@ -396,11 +396,11 @@ impl Endpoint for Local {
         &self,
         route: Route,
         level: ReadLevel,
-        keys: Vec<Bytes>,
+        read: Read,
         turn: TurnRequest,
         timeout: Duration,
     ) -> Answer<(ReadReply, Vec<u32>)> {
-        self.serve_in_turn(route, level, keys, turn, timeout)
+        self.serve_in_turn(route, level, read, turn, timeout)
     }
 
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version> {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::spans::Spans;
-pub use self::turn::{TURNS_MAX, TurnRequest};
+pub use self::turn::{TURNS_MAX, TurnRequest, turn_keys};
 use crate::NamespaceId;
 use crate::lease::{EndStep, LeaseId};
 use crate::pinned::{Answer, PinnedStep, Refusal, Revision};

@@ -55,6 +55,8 @@ class Transaction:
         self._scans = Scans(outside)
         self._writes: dict[bytes, tuple[Row | None, list[kv_pb2.Op]]] = {}
         self._guards = Batch()
+        self._changed: bytes | None = None
+        """The key, or the start of the range, whose condition has failed the commit."""
         self._newest = 0
         """No read reflects a write above this version."""
 
@@ -220,6 +222,7 @@ class Transaction:
             # The conditions that follow the guards are the reads. A higher index is the absent key of a put with `keep_ttl`.
             if not guards <= error.index < len(request.conditions):
                 raise
+            self._changed = error.key
             return False
         except VersionError:
             return False
@@ -268,8 +271,9 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
         delay, now = backoff(runs - 1), monotonic()
         spare = deadline - now - (now - started) - scope.timeout / 10
         if delay >= spare:
+            last = f", last at {tx._changed[:64]!r}" if tx._changed else ""
             raise ConflictError(
-                f"other writes changed what the transaction read, in each of {runs} runs within {scope.timeout} s; "
+                f"other writes changed what the transaction read, in each of {runs} runs within {scope.timeout} s{last}; "
                 "read fewer keys, allow more time, or do not call the client between two reads"
             )
 

@@ -128,14 +128,8 @@ impl Endpoint for Remote {
                 }
                 // A page is large, so it is fetched with a separate gRPC call. That call is boxed, to keep the futures of gets small.
                 Read::Scan(scan) => {
-                    let mut kv = this.node.kv.clone();
                     let message = convert::scan_request(route, &level, &scan)?;
-                    let request = this.request(message, timeout);
-                    let call = async move {
-                        let mut pages = observe::message(kv.scan(request).await?);
-                        pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
-                    };
-                    return convert::reply_of_scan(Box::pin(this.call(timeout, false, call)).await?);
+                    return convert::reply_of_scan(Box::pin(this.scan_page(message, timeout)).await?);
                 }
                 Read::Changes(changes) => {
                     let ReadLevel::Snapshot(at) = level else {
@@ -165,21 +159,31 @@ impl Endpoint for Remote {
         &self,
         route: Route,
         level: ReadLevel,
-        keys: Vec<Bytes>,
+        read: Read,
         turn: TurnRequest,
         timeout: Duration,
     ) -> Answer<(ReadReply, Vec<u32>)> {
         let this = self.clone();
         Box::pin(async move {
-            let question = || {
-                let turn = Some(convert::turn_to(turn.clone()));
-                Ok(Question::BatchGet(v1::BatchGetRequest { turn, ..convert::batch_get_request(route, &level, &keys)? }))
-            };
-            let Answered::BatchGet(mut response) = this.ask_for_rows(question, timeout).await? else {
-                return Err(wrong_response_type(false));
-            };
-            let held = std::mem::take(&mut response.turns);
-            Ok((convert::reply_of_batch_get(response)?, held))
+            let turn = || Some(convert::turn_to(turn.clone()));
+            match read {
+                Read::Get { keys } => {
+                    let request = || convert::batch_get_request(route, &level, &keys);
+                    let question = || Ok(Question::BatchGet(v1::BatchGetRequest { turn: turn(), ..request()? }));
+                    let Answered::BatchGet(mut response) = this.ask_for_rows(question, timeout).await? else {
+                        return Err(wrong_response_type(false));
+                    };
+                    let held = std::mem::take(&mut response.turns);
+                    Ok((convert::reply_of_batch_get(response)?, held))
+                }
+                Read::Scan(scan) => {
+                    let message = v1::ScanRequest { turn: turn(), ..convert::scan_request(route, &level, &scan)? };
+                    let page = Box::pin(this.scan_page(message, timeout)).await?;
+                    let held = if page.has_turn { vec![0] } else { Vec::new() };
+                    Ok((convert::reply_of_scan(page)?, held))
+                }
+                Read::Clock | Read::Changes(_) => Ok((this.read(route, level, read, timeout).await?, Vec::new())),
+            }
         })
     }
 
@@ -427,6 +431,16 @@ impl Endpoint for Remote {
 }
 
 impl Remote {
+    async fn scan_page(&self, message: v1::ScanRequest, timeout: Duration) -> Result<v1::ScanResponse, CallError> {
+        let mut kv = self.node.kv.clone();
+        let request = self.request(message, timeout);
+        let call = async move {
+            let mut pages = observe::message(kv.scan(request).await?);
+            pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
+        };
+        self.call(timeout, false, call).await
+    }
+
     /// Builds a get, or a batch get if there are several keys.
     fn get_question(&self, route: Route, level: &ReadLevel, keys: &[Bytes]) -> Result<Question, Reject> {
         let mut question = match keys {

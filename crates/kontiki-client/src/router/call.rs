@@ -113,7 +113,7 @@ impl Call {
         Self { confirmed: Some(confirmed), trusts_followers, ..self }
     }
 
-    /// Makes a get take the turns on its busy keys.
+    /// Makes a read take the turns on its busy keys.
     pub(crate) fn taking(self, turns: Option<Arc<Turns>>) -> Self {
         Self { turns, ..self }
     }

@@ -229,9 +229,7 @@ impl Router {
             let (target, read) = self.target(call, aim, &place).await?;
 
             // Only the leader grants the turn on a busy key.
-            if let (Some(turns), Read::Get { keys }) = (&call.turns, &read)
-                && turns.expects(keys)
-            {
+            if call.turns.as_ref().is_some_and(|turns| turns.needs_leader(&read)) {
                 has_tried_follower = true;
                 if std::mem::replace(&mut aim, Aim::Leader) != Aim::Leader {
                     continue;

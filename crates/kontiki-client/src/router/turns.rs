@@ -1,4 +1,4 @@
-//! The client's side of turns. A get that goes to a leader asks for the turns on its busy keys. A follower cannot grant any, so the
+//! The client's side of turns. A read that goes to a leader asks for the turns on its busy keys. A follower cannot grant any, so the
 //! client remembers which keys were busy, and reads those at the leader.
 //!
 //! **Invariant:** a lost or late request about a turn only makes another transaction wait, or conflict.
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
-use kontiki_types::txn::{TURNS_MAX, TurnRequest};
-use kontiki_types::{CallError, KeyRange, Read, ReadLevel, ReadReply, Retry};
+use kontiki_types::txn::{TURNS_MAX, TurnRequest, turn_keys};
+use kontiki_types::{CallError, Read, ReadLevel, ReadReply, Retry, key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -33,7 +33,7 @@ impl BusyKeys {
         self.0.lock().get(key).is_some_and(|at| at.elapsed() < BUSY_FOR)
     }
 
-    /// Records the keys of a get, of which those at the positions `held` were busy.
+    /// Records the keys of a read, of which those at the positions `held` were busy.
     fn learn(&self, keys: &[Bytes], held: &[u32]) {
         let mut busy = self.0.lock();
         for (at, key) in (0..).zip(keys) {
@@ -54,7 +54,7 @@ impl BusyKeys {
 pub(crate) struct Contender {
     id: u64,
     began: Instant,
-    /// From this time on, a get no longer waits for a turn, so that the transaction has a chance without one.
+    /// From this time on, a read no longer waits for a turn, so that the transaction has a chance without one.
     waits_until: Instant,
     /// The internal keys on which its runs have had conflicts. The start of a range stands for that range.
     contended: BTreeSet<Bytes>,
@@ -70,7 +70,7 @@ impl Contender {
     }
 }
 
-/// Which gets of a run take turns.
+/// Which reads of a run take turns.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Taking {
     Never,
@@ -96,7 +96,7 @@ struct State {
     waited: Duration,
 }
 
-/// The turns that one get has taken.
+/// The turns that one read has taken.
 struct Held {
     endpoint: Arc<dyn Endpoint>,
     route: Route,
@@ -128,23 +128,26 @@ impl Turns {
         Arc::new(Self { contender, run, taking, state: Mutex::default() })
     }
 
-    /// Returns whether a get of these keys goes to the leader, because one of them is known to be busy.
+    /// Returns whether a read goes to the leader, because it is known to need a turn.
+    pub(super) fn needs_leader(&self, read: &Read) -> bool {
+        self.expects(turn_keys(read)) || (self.taking == Taking::Always && !self.contended_in(read).is_empty())
+    }
+
+    /// Returns whether the run will wait for a turn if it reads these keys.
     pub(crate) fn expects(&self, keys: &[Bytes]) -> bool {
         let Contender { contended, busy, .. } = &self.contender;
         self.taking == Taking::Always && keys.iter().any(|key| contended.contains(key) || busy.contains(key))
     }
 
-    /// Returns the keys whose turns the run should take before it scans a range.
-    pub(crate) fn missing_for(&self, range: &KeyRange) -> Vec<Bytes> {
-        if self.taking != Taking::Always {
-            return Vec::new();
+    /// Returns the positions of those keys of a read on which an earlier run has had a conflict.
+    fn contended_in(&self, read: &Read) -> Vec<u32> {
+        let contended = &self.contender.contended;
+        match read {
+            Read::Scan(scan) if contended.iter().any(|key| scan.range.contains(key)) => vec![0],
+            read => {
+                (0..).zip(turn_keys(read)).filter(|(_, key)| contended.contains(*key)).map(|(at, _)| at).take(TURNS_MAX).collect()
+            }
         }
-
-        let Contender { contended, busy, .. } = &self.contender;
-        let start = Some(&range.start).filter(|start| busy.contains(start) && !contended.contains(*start));
-        let keys = contended.iter().filter(|key| range.contains(key)).chain(start);
-        let state = self.state.lock();
-        keys.filter(|key| !state.holds(key)).cloned().collect()
     }
 
     /// Announces a read of this many keys.
@@ -152,7 +155,7 @@ impl Turns {
         self.state.lock().batch_len = len;
     }
 
-    /// Returns the time that the run has spent in gets that had to take turns.
+    /// Returns the time that the run has spent in reads that had to take turns.
     pub(crate) fn waited(&self) -> Duration {
         self.state.lock().waited
     }
@@ -165,13 +168,12 @@ impl Turns {
     pub(super) fn read(self: Arc<Self>, target: &Target, level: ReadLevel, read: Read, time: Duration) -> Answer<ReadReply> {
         let since = Instant::now();
         let route = target.route;
-        let keys = match read {
-            Read::Get { keys } if self.taking != Taking::Never && since < self.contender.waits_until => keys,
-            read => return target.endpoint.read(route, level, read, time),
-        };
+        if self.taking == Taking::Never || since >= self.contender.waits_until || !can_take_turns(&read) {
+            return target.endpoint.read(route, level, read, time);
+        }
 
-        let contended = (0..).zip(&keys).filter(|(_, key)| self.contender.contended.contains(*key));
-        let contended = contended.map(|(at, _)| at).take(TURNS_MAX).collect();
+        let keys = turn_keys(&read).to_vec();
+        let contended = self.contended_in(&read);
         let holds_others = {
             let state = self.state.lock();
             !state.held.is_empty() || state.batch_len > keys.len()
@@ -179,7 +181,7 @@ impl Turns {
 
         let endpoint = Arc::clone(&target.endpoint);
         let turn = TurnRequest { contended, holds_others, ..self.request() };
-        let answer = endpoint.read_in_turn(route, level, keys.clone(), turn, time);
+        let answer = endpoint.read_in_turn(route, level, read, turn, time);
         Box::pin(async move {
             let answer = answer.await;
             let has_waited = match &answer {
@@ -216,9 +218,16 @@ impl Turns {
         for Held { endpoint, route, keys } in held.into_iter().filter(|held| !held.keys.is_empty()) {
             let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
             let turn = TurnRequest { ends: true, ..self.request() };
-            runtime.spawn(async move { endpoint.read_in_turn(route, ReadLevel::Linearizable, keys, turn, END_TIMEOUT).await });
+            runtime.spawn(async move {
+                endpoint.read_in_turn(route, ReadLevel::Linearizable, Read::Get { keys }, turn, END_TIMEOUT).await
+            });
         }
     }
+}
+
+/// A turn is ended by a get of its key, and the start of a namespace is no key.
+fn can_take_turns(read: &Read) -> bool {
+    turn_keys(read).first().is_some_and(|key| key.len() > key::NAMESPACE_PREFIX_BYTES)
 }
 
 impl Drop for Turns {

@@ -138,6 +138,7 @@ pub fn scan_request(route: Route, level: &ReadLevel, scan: &Scan) -> Result<v1::
         page_bytes_max: scan.bytes_max,
         level: read_level_to(level),
         not_resumable: false,
+        turn: None,
         route: Some(route_to(route)),
         namespace: String::new(),
         namespace_id: space.field(),
@@ -230,7 +231,7 @@ pub fn scan_response(from: Answerer, reply: ReadReply) -> Result<v1::ScanRespons
     let ReadData::Page { rows, resume } = reply.data else { return Err(wrong_kind()) };
     let rows = rows.into_iter().map(row_to).collect::<Result<_, _>>()?;
     let resume = resume.as_ref().map(user_key).transpose()?;
-    Ok(v1::ScanResponse { header, rows, resume, snapshot_version: 0 })
+    Ok(v1::ScanResponse { header, rows, resume, snapshot_version: 0, has_turn: false })
 }
 
 /// Builds the response to a `Changes` request that the client routed to one partition.

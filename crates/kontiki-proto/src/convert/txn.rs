@@ -9,10 +9,10 @@ use kontiki_types::{KeyRange, PartitionId, Reject, Version, limits};
 use super::{Asked, Space, route_to};
 use crate::v1;
 
-/// Converts and checks the turn of a `BatchGet`.
+/// Converts and checks the turn of a read.
 pub fn turn(turn: v1::Turn) -> Result<TurnRequest, Reject> {
     let v1::Turn { transaction, run, age_us, contended, holds_others, ends } = turn;
-    limits::at_most("contended keys of one batch get", contended.len(), TURNS_MAX)?;
+    limits::at_most("contended keys of one read", contended.len(), TURNS_MAX)?;
     Ok(TurnRequest { transaction, run, age: Duration::from_micros(age_us), contended, holds_others, ends })
 }
 

@@ -184,7 +184,7 @@ pub struct BatchGetRequest {
     #[prost(uint32, tag = "13")]
     pub namespace_id: u32,
 }
-/// Makes a `BatchGet` wait until it is the transaction's turn on up to 16 busy keys. Turns only make conflicts rarer: a commit needs
+/// Makes a read wait until it is the transaction's turn on up to 16 busy keys. Turns only make conflicts rarer: a commit needs
 /// the same conditions with or without them. A turn ends when a conditional write changes its key, or after about 100 ms if others
 /// wait. A call that has waited for a second fails with RESOURCE_EXHAUSTED, and keeps its rank if it is repeated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -390,6 +390,9 @@ pub struct ScanRequest {
     /// up to 1024 rows, no other partition is then asked. Nodes older than 0.1.10 ignore this field.
     #[prost(bool, tag = "9")]
     pub not_resumable: bool,
+    /// As in `BatchGet`. The one key of a scan's turn is `start`.
+    #[prost(message, optional, tag = "10")]
+    pub turn: ::core::option::Option<Turn>,
     /// For smart clients only. If set, the stream contains exactly one page, from this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
@@ -417,6 +420,9 @@ pub struct ScanResponse {
     /// `route`, because a smart client chooses the version itself.
     #[prost(uint64, tag = "4")]
     pub snapshot_version: u64,
+    /// Whether the caller holds the turn on `start`, if the request had a `turn`.
+    #[prost(bool, tag = "5")]
+    pub has_turn: bool,
 }
 /// Reads what was written since a version.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,6 +1,6 @@
-//! Serves the gets of transactions, which wait for their turns on busy keys (`state/turns.rs`).
+//! Serves the reads of transactions, which wait for their turns on busy keys (`state/turns.rs`).
 //!
-//! Such a get reads twice. The first read authorizes it and asks the quorum, so that neither happens during a turn. The second
+//! Such a call reads twice. The first read authorizes it and asks the quorum, so that neither happens during a turn. The second
 //! returns what the previous holders have written.
 
 use std::time::Duration;
@@ -9,8 +9,8 @@ use futures::{FutureExt as _, TryFutureExt as _};
 use kontiki_client::{Answer, Endpoint as _};
 use kontiki_types::command::Route;
 use kontiki_types::read::ReadData;
-use kontiki_types::txn::{TURNS_MAX, TurnRequest};
-use kontiki_types::{Bytes, CallError, Read, ReadLevel, ReadReply, Retry, Token, Version};
+use kontiki_types::txn::{TURNS_MAX, TurnRequest, turn_keys};
+use kontiki_types::{CallError, Read, ReadLevel, ReadReply, Retry, Token, Version};
 use tokio::time::Instant;
 
 use super::Local;
@@ -28,52 +28,53 @@ impl Local {
         &self,
         route: Route,
         level: ReadLevel,
-        keys: Vec<Bytes>,
+        read: Read,
         turn: TurnRequest,
         timeout: Duration,
     ) -> Answer<InTurn> {
         if turn.ends {
-            return std::future::ready(self.end_turns(route, keys, &turn)).boxed();
+            return std::future::ready(self.end_turns(route, &read, &turn)).boxed();
         }
 
+        let keys = turn_keys(&read);
         let turns = self.this.transactions.turns();
         let is_busy = |at: &u32| turn.contended.contains(at) || turns.is_busy(&keys[*at as usize]);
         let busy: Vec<_> = (0..keys.len() as u32).filter(is_busy).take(TURNS_MAX).collect();
         if busy.is_empty() || !self.leads(route) {
-            return self.read(route, level, Read::Get { keys }, timeout).map_ok(|reply| (reply, Vec::new())).boxed();
+            return self.read(route, level, read, timeout).map_ok(|reply| (reply, Vec::new())).boxed();
         }
 
         let local = self.clone();
-        async move { local.read_busy(route, level, &keys, busy, &turn, timeout).await }.boxed()
+        async move { local.read_busy(route, level, &read, busy, &turn, timeout).await }.boxed()
     }
 
     fn leads(&self, route: Route) -> bool {
         self.this.replicas.get(route.partition).is_some_and(|group| group.is_leader())
     }
 
-    fn end_turns(&self, route: Route, keys: Vec<Bytes>, turn: &TurnRequest) -> Result<InTurn, CallError> {
-        self.authorize_read("read", route, &Read::Get { keys: keys.clone() })?;
-        for key in keys.iter().take(TURNS_MAX) {
+    fn end_turns(&self, route: Route, read: &Read, turn: &TurnRequest) -> Result<InTurn, CallError> {
+        self.authorize_read("read", route, read)?;
+        for key in turn_keys(read).iter().take(TURNS_MAX) {
             self.this.transactions.turns().give_up(key, turn.transaction, turn.run);
         }
         Ok((ReadReply { clock: Version::ZERO, age_ms: 0, data: ReadData::Values(Vec::new()) }, Vec::new()))
     }
 
-    /// Reads keys after taking the turns of those at the positions `busy`.
+    /// Reads after taking the turns of the keys at the positions `busy`.
     async fn read_busy(
         &self,
         route: Route,
         level: ReadLevel,
-        keys: &[Bytes],
+        read: &Read,
         mut busy: Vec<u32>,
         turn: &TurnRequest,
         timeout: Duration,
     ) -> Result<InTurn, CallError> {
         let since = Instant::now();
-        let get = || Read::Get { keys: keys.to_vec() };
+        let keys = turn_keys(read);
         let left = || timeout.saturating_sub(since.elapsed());
         let mut token = Token::default();
-        token.observe(route.partition, self.read(route, level, get(), timeout).await?.clock);
+        token.observe(route.partition, self.read(route, level, read.clone(), timeout).await?.clock);
 
         let contender = Contender {
             transaction: turn.transaction,
@@ -88,7 +89,7 @@ impl Local {
         // Gets of the same keys take them in the same order, and so form no cycle.
         busy.sort_by_key(|at| &keys[*at as usize]);
         let mut held = Vec::new();
-        let read = async {
+        let served = async {
             for at in busy {
                 match turns.take(&keys[at as usize], contender, turn.contended.contains(&at), until).await {
                     Waited::Granted => held.push(at),
@@ -99,14 +100,14 @@ impl Local {
             if !self.leads(route) {
                 return Err(self.redirect(route.partition));
             }
-            self.read(route, ReadLevel::AtLeast(token), get(), left()).await
+            self.read(route, ReadLevel::AtLeast(token), read.clone(), left()).await
         };
 
-        let read = read.await;
-        if read.is_err() {
+        let served = served.await;
+        if served.is_err() {
             held.iter().for_each(|at| turns.give_up(&keys[*at as usize], turn.transaction, turn.run));
         }
-        Ok((read?, held))
+        Ok((served?, held))
     }
 }
 

@@ -96,7 +96,8 @@ impl Local {
             let _in_flight = self.this.meters.write(route.partition, &txn.write, bytes);
             // A write without conditions is no transaction's commit.
             let turns = self.this.transactions.turns();
-            let ending = if txn.write.conditions.is_empty() { Ending::default() } else { turns.ending_with(txn.ops()) };
+            let Write { conditions, ops, .. } = &txn.write;
+            let ending = if conditions.is_empty() { Ending::default() } else { turns.ending_with(conditions.iter(), ops.iter()) };
 
             // Wait for locks for only half the timeout, so that a write that gives up is known not to be applied.
             let written = group.write_after(taken_write(&mut txn.write), txn.after, within / 2).await;
@@ -257,7 +258,7 @@ impl Local {
         }
 
         let turns = self.this.transactions.turns();
-        let ending = step.part().map(|part| turns.ending_with(part.ops())).unwrap_or_default();
+        let ending = step.part().map(|part| turns.ending_with(part.conditions(), part.ops())).unwrap_or_default();
         let reply = group.step(route.epoch, step, wait).await;
         if reply.as_ref().is_ok_and(has_written) {
             turns.note_written(ending);

@@ -156,11 +156,16 @@ impl KvService {
         Ok((seen.value, header))
     }
 
-    async fn scan_page(&self, request: v1::ScanRequest, time: Duration) -> Result<v1::ScanResponse, Status> {
+    async fn scan_page(&self, mut request: v1::ScanRequest, time: Duration) -> Result<v1::ScanResponse, Status> {
         let route = route_of(request.route)?;
-        let asked = convert::read_of_scan(request).map_err(failed)?;
-        let reply = self.read_here(route, asked.body, time).await?;
-        convert::scan_response(self.answerer(route), reply).map_err(failed)
+        let turn = request.turn.take().map(convert::turn).transpose().map_err(failed)?;
+        let (level, read) = convert::read_of_scan(request).map_err(failed)?.body;
+        let (reply, held) = match turn {
+            Some(turn) => self.local.read_in_turn(route, level, read, turn, time).await.map_err(failed)?,
+            None => (self.read_here(route, (level, read), time).await?, Vec::new()),
+        };
+        let response = convert::scan_response(self.answerer(route), reply).map_err(failed)?;
+        Ok(v1::ScanResponse { has_turn: !held.is_empty(), ..response })
     }
 
     fn scan_all(&self, space: Space, request: v1::ScanRequest, time: Duration) -> Result<Scanned, Status> {
@@ -174,6 +179,7 @@ impl KvService {
                 rows: page.rows.into_iter().map(convert::user_row).collect(),
                 resume: page.resume,
                 snapshot_version: page.version.0,
+                has_turn: false,
             })
         });
         Ok(self.until_stopped(pages::paced(self.local.this().clone(), (space.id(), place), pages)))

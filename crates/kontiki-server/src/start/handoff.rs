@@ -90,7 +90,7 @@ impl Endpoint for Handoff {
 
     inline! {
         fn read(route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply>;
-        fn read_in_turn(route: Route, level: ReadLevel, keys: Vec<Bytes>, turn: TurnRequest, timeout: Duration) -> Answer<(ReadReply, Vec<u32>)>;
+        fn read_in_turn(route: Route, level: ReadLevel, read: Read, turn: TurnRequest, timeout: Duration) -> Answer<(ReadReply, Vec<u32>)>;
         fn validate(route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>>;
         fn key_ttl(route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>>;
         fn lifetimes(route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes>;

@@ -15,7 +15,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use kontiki_types::{Bytes, Op};
+use kontiki_types::txn::TURNS_MAX;
+use kontiki_types::{Bytes, Condition, Op};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -156,19 +157,31 @@ impl Turns {
         }
     }
 
-    /// Returns the current turns on the keys of a write that is about to be proposed. The write need not be their holder's,
-    /// because any write outdates what the holder has read.
-    pub(crate) fn ending_with<'a>(&self, ops: impl Iterator<Item = &'a Op<Bytes>>) -> Ending {
+    /// Returns the current turns on the keys of a write that is about to be proposed, and on the ranges that it has read and
+    /// changes. The write need not be their holder's, because any write outdates what the holder has read.
+    pub(crate) fn ending_with<'a>(
+        &self,
+        conditions: impl Iterator<Item = &'a Condition<Bytes>>,
+        ops: impl Iterator<Item = &'a Op<Bytes>> + Clone,
+    ) -> Ending {
         if !self.is_used.load(Relaxed) {
             return Ending::default();
         }
 
         let table = self.table.lock();
-        let turn = |op: &Op<Bytes>| {
-            let (key, busy) = table.keys.get_key_value(op.key())?;
+        let turn = |key: &[u8]| {
+            let (key, busy) = table.keys.get_key_value(key)?;
             Some((key.clone(), busy.holder?.0.transaction))
         };
-        Ending(ops.filter_map(turn).collect())
+        let mut ending: Vec<_> = ops.clone().filter_map(|op| turn(op.key())).collect();
+
+        let ranges = conditions.filter(|condition| matches!(condition, Condition::Unchanged { .. }));
+        for (held, range) in ranges.filter_map(|range| Some((turn(range.key())?, range.span()))).take(TURNS_MAX) {
+            if ops.clone().any(|op| range.contains(op.key())) {
+                ending.push(held);
+            }
+        }
+        Ending(ending)
     }
 
     /// Ends turns after their write has been applied.
@@ -297,6 +310,8 @@ impl Table {
             let next = self.waiters.remove(at);
             if next.wake.send(Waited::Granted).is_ok() {
                 busy.holder = Some((next.contender, Instant::now()));
+                // Newcomers must respect this turn.
+                busy.credit = busy.credit.max(1);
                 return;
             }
         }

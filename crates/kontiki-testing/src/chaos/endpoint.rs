@@ -96,20 +96,19 @@ impl Endpoint for Faulty {
         &self,
         route: Route,
         level: ReadLevel,
-        keys: Vec<Bytes>,
+        read: Read,
         turn: TurnRequest,
         timeout: Duration,
     ) -> Answer<(ReadReply, Vec<u32>)> {
         if turn.ends {
-            return self.inner.read_in_turn(route, level, keys, turn, timeout);
+            return self.inner.read_in_turn(route, level, read, turn, timeout);
         }
 
-        // To the injector, this is a get like any other.
+        // To the injector, this is a read like any other.
         let held = Arc::new(Mutex::new(Vec::new()));
         let granted = Arc::clone(&held);
-        let read = Read::Get { keys: keys.clone() };
-        let reply = self.send(self.injector.begin_read(&read), read, move |inner, _| {
-            let answer = inner.read_in_turn(route, level, keys, turn, timeout);
+        let reply = self.send(self.injector.begin_read(&read), read, move |inner, read| {
+            let answer = inner.read_in_turn(route, level, read, turn, timeout);
             Box::pin(async move {
                 let (reply, positions) = answer.await?;
                 *granted.lock() = positions;

@@ -3,10 +3,14 @@
 
 use std::time::Duration;
 
-/// The maximum number of turns that one get takes or ends.
+use bytes::Bytes;
+
+use crate::Read;
+
+/// The maximum number of turns that one read takes or ends.
 pub const TURNS_MAX: usize = 16;
 
-/// Accompanies a get of a transaction, which first waits for its turn on those keys that are busy.
+/// Accompanies a read of a transaction, which first waits for its turn on those keys that are busy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TurnRequest {
     /// A random number that all runs of the transaction share.
@@ -15,10 +19,19 @@ pub struct TurnRequest {
     pub run: u32,
     /// The time since its first run began. The oldest transaction goes first.
     pub age: Duration,
-    /// The positions of the keys on which an earlier run has had a conflict. These keys become busy.
+    /// The positions of the [keys](turn_keys) on which an earlier run has had a conflict. These keys become busy.
     pub contended: Vec<u32>,
     /// Whether the run may hold other turns while it waits, and so be part of a cycle.
     pub holds_others: bool,
     /// Whether to end the run's turns on the keys, instead of reading them.
     pub ends: bool,
+}
+
+/// Returns the keys whose turns a read may take. The start of a scan stands for its range.
+pub fn turn_keys(read: &Read) -> &[Bytes] {
+    match read {
+        Read::Get { keys } => keys,
+        Read::Scan(scan) => std::slice::from_ref(&scan.range.start),
+        Read::Clock | Read::Changes(_) => &[],
+    }
 }

@@ -12,12 +12,11 @@ use super::Transaction;
 use super::barrier::Barriers;
 use super::outside::Outside;
 use crate::client::Client;
-use crate::client::keys::user;
 use crate::router::{Taking, Turns};
 
 /// The longest check of a closure's error. The closure may have given up because the cluster does not answer.
 const ERROR_CHECK_MAX: Duration = Duration::from_secs(1);
-/// A failed validation does not say which read has changed. Up to this many suspects are named, and get turns.
+/// A failed validation does not say which read has changed. Up to this many suspects are named.
 const SUSPECTS_MAX: usize = 4;
 
 /// What a run passes on to the next.
@@ -102,26 +101,30 @@ impl Transaction {
         let may_trust_followers = retries.is_writer && !has_outside_writes && !retries.barriers.is_due();
         retries.trusts_followers = may_trust_followers && !retries.trusts_followers;
 
-        // After the first conflict, the turn paces the next run. A further one shows a rival that takes no turns.
+        // After the first conflict, the turn paces the next run. A further one may show a rival that takes no turns.
+        let was_reader = is_reader && has_finished;
+        let mut changed = suspects.first().filter(|_| suspects.len() == 1).cloned();
         if retries.conflicts > 1 && !retries.barriers.is_due() {
-            sleep(self.client.conflict_backoff(retries.conflicts - 1).min((left - needed) / 2)).await;
+            let spare = (left - needed) / 4;
+            if suspects.len() > 1 && !was_reader {
+                changed = timeout(spare, self.find_changed(&suspects)).await.ok().flatten();
+            }
+            sleep(self.client.conflict_backoff(retries.conflicts - 1).min(spare)).await;
         }
 
-        let turns = self.next_turns(suspects, &retries, is_reader && has_finished);
+        let turns = self.next_turns(changed, &retries, was_reader);
         *self = Self::new(self.client.clone(), self.call.part(), Arc::clone(&self.outside), turns, retries);
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Decides which turns the next run takes.
-    fn next_turns(&self, suspects: Vec<Bytes>, retries: &Retries, was_reader: bool) -> Arc<Turns> {
+    /// Decides which turns the next run takes, after a conflict on the key `changed`.
+    fn next_turns(&self, changed: Option<Bytes>, retries: &Retries, was_reader: bool) -> Arc<Turns> {
+        // One change of a key that many only read, such as a setting, is no reason for them to wait for each other.
         let mut contender = self.turns.contender.clone();
-        if suspects.len() <= SUSPECTS_MAX {
-            for key in suspects {
-                // One change of a key that many only read, such as a setting, is no reason for them to wait for each other.
-                if retries.conflicts > 1 || self.written.contains(&key) || self.scans.since(&key).is_some() {
-                    contender.note_conflict(key);
-                }
-            }
+        if let Some(key) = changed
+            && (retries.conflicts > 1 || self.written.contains(&key) || self.scans.since(&key).is_some())
+        {
+            contender.note_conflict(key);
         }
 
         // A reader has barriers instead. A writer that has lost even with its turn is quickest if it stays at its follower.
@@ -143,7 +146,7 @@ impl Transaction {
 
 /// Names the keys of the last conflict, as a clause of its message.
 fn last_changed(suspects: &[Bytes]) -> String {
-    let named: Vec<_> = suspects.iter().take(SUSPECTS_MAX).map(|key| format!("`{}`", key::display(&user(key)))).collect();
+    let named: Vec<_> = suspects.iter().take(SUSPECTS_MAX).map(|key| format!("`{}`", key::display_user(key))).collect();
     match suspects.len() {
         0 => String::new(),
         1 => format!(", last at {}", named[0]),

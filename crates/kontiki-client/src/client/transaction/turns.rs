@@ -1,10 +1,11 @@
 //! The reads of a run that takes turns on busy keys. Others wait during a turn, so it should contain few round trips.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
-use kontiki_types::{KeyRange, ReadLevel, Row, Version, limits};
+use kontiki_types::{Row, Version};
 
 use super::Transaction;
-use crate::client::keys::user;
 
 /// A get of a busy key repeats at most this many earlier reads, each of a value of at most this size.
 const REPEATED_MAX: usize = 8;
@@ -39,18 +40,19 @@ impl Transaction {
         }
     }
 
-    /// Takes the turns for a scan, by a get whose rows are discarded. After an error, the scan goes on without them.
-    pub(super) async fn take_turns_for(&self, range: &KeyRange) {
-        let mut keys = self.turns.missing_for(range);
-        keys.retain(|key| limits::check_user_key(&user(key)).is_ok());
-        if keys.is_empty() || self.snapshot.is_some() {
-            return;
-        }
+    /// Finds one of the suspects of a failed validation that has changed, by bisection.
+    pub(super) async fn find_changed(&self, suspects: &[Bytes]) -> Option<Bytes> {
+        let suspects: BTreeSet<_> = suspects.iter().collect();
+        let reads = self.keys.values().map(|(_, read)| read).chain(self.scans.reads());
+        let mut reads: Vec<_> = reads.filter(|read| suspects.contains(&read.range.start)).cloned().collect();
 
-        self.turns.begin_batch(keys.len());
         let client = self.in_time();
-        if let Err(error) = Box::pin(client.get_each(&keys, &ReadLevel::Linearizable, self.read_calls())).await {
-            tracing::debug!(%error, "a scan has not got its turn");
+        while reads.len() > 1 {
+            let later = reads.split_off(reads.len() / 2);
+            if client.validate(reads.clone()).await.ok()? {
+                reads = later;
+            }
         }
+        reads.pop().map(|read| read.range.start)
     }
 }

@@ -13,9 +13,7 @@ use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
-use kontiki_types::{
-    Bytes, Error, NamespaceId, Op, OpResult, PartitionMap, Read, ReadLevel, Reject, Token, Version, encoding, key,
-};
+use kontiki_types::{Bytes, Error, NamespaceId, Op, OpResult, PartitionMap, ReadLevel, Reject, Token, Version, encoding, key};
 use tonic::Status;
 
 use super::{KvService, client_failed, failed, route_of};
@@ -135,14 +133,11 @@ impl KvService {
                 let follower = self.follower_for(route, request.level.as_ref());
                 let turn = request.turn.take().map(convert::turn).transpose().map_err(failed)?;
                 let (level, read) = convert::read_of_batch_get(request).map_err(failed)?.body;
-                let read = match (turn, read) {
-                    (Some(turn), Read::Get { keys }) if follower.is_none() => {
-                        let (reply, turns) = self.local.read_in_turn(route, level, keys, turn, time).await.map_err(failed)?;
-                        let response = convert::batch_get_response(self.answerer(route), reply).map_err(failed)?;
-                        return Ok(v1::BatchGetResponse { turns, ..response });
-                    }
-                    (_, read) => read,
-                };
+                if let Some(turn) = turn.filter(|_| follower.is_none()) {
+                    let (reply, turns) = self.local.read_in_turn(route, level, read, turn, time).await.map_err(failed)?;
+                    let response = convert::batch_get_response(self.answerer(route), reply).map_err(failed)?;
+                    return Ok(v1::BatchGetResponse { turns, ..response });
+                }
                 let reply = follower.as_ref().unwrap_or(&self.local).read(route, level, read, time).await.map_err(failed)?;
                 return convert::batch_get_response(self.answerer(route), reply).map_err(failed);
             }

@@ -32,7 +32,7 @@ impl Rivals {
 
     fn write(&self, key: &'static str) {
         let put = Op::Put { key: Bytes::from(key), value: Bytes::new() };
-        self.turns.note_written(self.turns.ending_with([put].iter()));
+        self.turns.note_written(self.turns.ending_with([].iter(), [put].iter()));
     }
 }
 
