@@ -19,7 +19,7 @@ use clap::Args;
 use self::bank::{Bank, Method, Turn};
 use crate::Failure;
 use crate::figure::{Figure, Limit, Spread};
-use crate::postgres::{HOW_TO_INSTALL, Postgres, PostgresServers};
+use crate::postgres::{HOW_TO_INSTALL, Postgres, PostgresServers, Transfers};
 
 /// The options of `bench ledger`.
 #[derive(Debug, Args)]
@@ -41,7 +41,7 @@ pub struct Plan {
 /// The results of all rounds with one number of callers.
 #[derive(Default)]
 struct Rounds {
-    postgres: Vec<f64>,
+    postgres: Vec<Transfers>,
     transactions: Vec<Turn>,
     counters: Vec<Turn>,
 }
@@ -80,7 +80,7 @@ async fn measure(
         for round in 1..=plan.rounds {
             say(&format!("{callers} callers, round {round}"));
             if let Some(postgres) = postgres {
-                rounds.postgres.push(postgres.transfers_per_second(callers, plan.seconds).await?);
+                rounds.postgres.push(postgres.transfer(callers, plan.seconds).await?);
             }
             for (method, turns) in [(Method::Transaction, &mut rounds.transactions), (Method::Counters, &mut rounds.counters)] {
                 turns.push(bank.turn(method, callers, window).await.map_err(Failure::doing("transferring"))?);
@@ -89,6 +89,11 @@ async fn measure(
         figures.extend(rounds.figures(callers));
     }
     Ok(figures)
+}
+
+fn percentile_99(mut times: Vec<Duration>) -> Duration {
+    times.sort_unstable();
+    times.get(times.len() * 99 / 100).copied().unwrap_or_default()
 }
 
 impl Rounds {
@@ -102,10 +107,13 @@ impl Rounds {
         };
 
         if !self.postgres.is_empty() {
-            add("PostgreSQL", "transfers", self.postgres.clone(), "per second");
+            add("PostgreSQL", "transfers", self.postgres.iter().map(|run| run.per_second).collect(), "per second");
+            let tails = self.postgres.iter().map(|run| percentile_99(run.times.clone()).as_secs_f64() * 1000.0);
+            add("PostgreSQL", "99th percentile", tails.collect(), "ms");
         }
         for (method, turns) in [("transaction", &self.transactions), ("counters", &self.counters)] {
             add(method, "transfers", turns.iter().map(|turn| turn.per_second).collect(), "per second");
+            add(method, "99th percentile", turns.iter().map(|turn| turn.p99_ms).collect(), "ms");
             for (at, instance) in ["the leader's instance", "a follower's instance", "the other follower's"].iter().enumerate() {
                 add(method, &format!("share of {instance}"), turns.iter().map(|turn| turn.percent[at]).collect(), "%");
             }

@@ -4,6 +4,7 @@
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use kontiki_launcher::ports::try_free_port;
 use kontiki_launcher::{ASK_EVERY, DEADLINE, Process, log_to, tail, until};
@@ -27,6 +28,16 @@ const PRIMARY: &str = "primary";
 const STANDBYS: [&str; 2] = ["standby-1", "standby-2"];
 /// How many lines of a server's output an error shows.
 const LOG_LINES: usize = 20;
+/// The start of the names of the files in which pgbench records each transaction.
+const TIMES_PREFIX: &str = "transfers";
+
+/// The result of one run of pgbench.
+pub struct Transfers {
+    /// The transfers per second.
+    pub per_second: f64,
+    /// The time of each transfer.
+    pub times: Vec<Duration>,
+}
 
 /// An installed PostgreSQL.
 #[derive(Clone, Debug)]
@@ -169,15 +180,30 @@ impl PostgresServers {
         Ok(())
     }
 
-    /// Runs pgbench's own transaction with prepared statements, and returns the transfers per second.
-    pub async fn transfers_per_second(&self, callers: u32, seconds: u64) -> Result<f64, Failure> {
+    /// Runs pgbench's own transaction with prepared statements.
+    pub async fn transfer(&self, callers: u32, seconds: u64) -> Result<Transfers, Failure> {
         let (callers, seconds) = (callers.to_string(), seconds.to_string());
         let args = ["--no-vacuum", "--protocol=prepared", "--jobs=2", "--client", &callers, "--time", &seconds];
-        let report = self.run("pgbench", &args).await?;
+        let report = self.run("pgbench", &[&args[..], &["--log", "--log-prefix", TIMES_PREFIX]].concat()).await?;
         self.check_standbys().await?;
 
         let rate = report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
-        rate.ok_or_else(|| Failure::new(format!("pgbench has printed no rate:\n{report}")))
+        let per_second = rate.ok_or_else(|| Failure::new(format!("pgbench has printed no rate:\n{report}")))?;
+        Ok(Transfers { per_second, times: self.take_times().map_err(Failure::doing("reading pgbench's logs"))? })
+    }
+
+    /// Reads and deletes pgbench's logs. The third column of a line is the time of its transaction, in microseconds.
+    fn take_times(&self) -> std::io::Result<Vec<Duration>> {
+        let mut times = Vec::new();
+        for entry in std::fs::read_dir(self.directory.path())? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(TIMES_PREFIX) {
+                let log = std::fs::read_to_string(entry.path())?;
+                times.extend(log.lines().filter_map(|line| line.split(' ').nth(2)?.parse().ok()).map(Duration::from_micros));
+                std::fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(times)
     }
 }
 

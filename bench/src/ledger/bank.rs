@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::percentile_99;
 use crate::leaders;
 use crate::processes::Members;
 
@@ -43,6 +44,8 @@ pub(super) struct Turn {
     pub(super) per_second: f64,
     /// Each instance's share of the commits. The instance whose node leads the most partitions comes first.
     pub(super) percent: [f64; INSTANCES],
+    /// The 99th percentile of the time of a transfer, in ms.
+    pub(super) p99_ms: f64,
     /// The transfers that conflicted until their timeout.
     pub(super) starved: u32,
 }
@@ -54,6 +57,8 @@ struct Counts {
     /// The commits, including one that was still under way at the end of the turn.
     committed: u32,
     starved: u32,
+    /// The time of each transfer, including those that starved.
+    times: Vec<Duration>,
 }
 
 /// One instance of the service.
@@ -105,7 +110,10 @@ impl Instance {
         let mut dice = SmallRng::from_os_rng();
         let mut counts = Counts::default();
         while Instant::now() < end {
-            match self.transfer(method, &mut dice).await {
+            let began = Instant::now();
+            let transferred = self.transfer(method, &mut dice).await;
+            counts.times.push(began.elapsed());
+            match transferred {
                 Ok(()) => {
                     counts.committed += 1;
                     counts.in_time += u32::from(Instant::now() < end);
@@ -181,6 +189,7 @@ impl Bank {
             all.in_time += counts.in_time;
             all.committed += counts.committed;
             all.starved += counts.starved;
+            all.times.extend(counts.times);
         }
 
         let expected = before.map(|total| total + AMOUNT * i64::from(all.committed));
@@ -193,7 +202,8 @@ impl Bank {
         let mut order: [usize; INSTANCES] = std::array::from_fn(|at| at);
         order.sort_by_key(|at| Reverse(leaders.iter().filter(|node| **node == *at as u64 + 1).count()));
         let percent = order.map(|at| 100.0 * f64::from(by_instance[at]) / f64::from(all.in_time.max(1)));
-        Ok(Turn { per_second: f64::from(all.in_time) / window.as_secs_f64(), percent, starved: all.starved })
+        let p99_ms = percentile_99(all.times).as_secs_f64() * 1000.0;
+        Ok(Turn { per_second: f64::from(all.in_time) / window.as_secs_f64(), percent, p99_ms, starved: all.starved })
     }
 
     pub(super) async fn stop(self) {
