@@ -12,7 +12,7 @@ use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_testing::dice::Dice;
 use kontiki_testing::{Cluster, Machine, Outcome};
 use kontiki_types::{Error, NodeId};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const PLACES: [&str; 3] = ["beside the leader", "beside a follower", "remote"];
 const CALM_FOR: Duration = Duration::from_secs(10);
@@ -20,13 +20,18 @@ const CALM_FOR: Duration = Duration::from_secs(10);
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(60);
 const FAULTS: u64 = 5;
 
-/// For each place: commits, runs, and the slowest call in ms of simulated time. Each is the worst of seven seeds
-/// (`KONTIKI_TESTING_SEED`), because any change to the order of tasks acts like a new seed.
-type Recorded = [(u64, u64, u64); 3];
+/// No place may commit more than this many times as often as another.
+const SHARE_RATIO_MAX: f64 = 1.5;
+/// The number of gets that measure a round trip.
+const PROBES: u32 = 32;
 
-const SHOP: Recorded = [(313, 359, 16), (272, 530, 333), (70, 518, 5988)];
-const IDENTITY: Recorded = [(319, 337, 9), (304, 340, 211), (293, 341, 1020)];
-const JOBS: Recorded = [(306, 336, 208), (310, 331, 112), (319, 342, 122)];
+/// For each place: commits, runs, the mean call in round trips, and the slowest call in ms of simulated time. Each is the worst of
+/// seven seeds (`KONTIKI_TESTING_SEED`), because any change to the order of tasks acts like a new seed.
+type Recorded = [(u64, u64, f64, u64); 3];
+
+const SHOP: Recorded = [(170, 400, 100.0, 1000), (170, 530, 100.0, 1000), (150, 518, 100.0, 2000)];
+const IDENTITY: Recorded = [(319, 337, 20.0, 100), (304, 340, 20.0, 211), (293, 341, 20.0, 1020)];
+const JOBS: Recorded = [(306, 336, 20.0, 208), (310, 331, 20.0, 112), (319, 342, 20.0, 122)];
 
 /// Where the runs with faults split the data, so that their transactions span partitions.
 const SPLIT_KEYS: [&str; 6] =
@@ -62,12 +67,23 @@ async fn restarting<A: Application>(cluster: &Cluster, node: NodeId, deployment:
     }
 }
 
-fn run_without_faults<A: Application>(scale: u64) -> [Figures; 3] {
+/// Returns the mean time of a get beside the leader, which is one round trip to a quorum.
+async fn round_trip(client: Client, key: &'static str) -> Result<Duration, Error> {
+    let since = Instant::now();
+    for _ in 0..PROBES {
+        client.get(key).await?;
+    }
+    Ok(since.elapsed() / PROBES)
+}
+
+/// Returns the figures of each place, with its mean call in round trips.
+fn run_without_faults<A: Application>(scale: u64) -> [(Figures, f64); 3] {
     let builder = Cluster::builder().options(|options| options.balance = false).within(Duration::from_secs(900));
     builder.run(async move |cluster| {
         let deployment = install::<A>(&cluster, scale).await?;
         let client = cluster.client().await?;
         let leader = cluster.leader_of(A::NAME).await?;
+        let round_trip = cluster.on(leader, |node| round_trip(node.client(), A::NAME)).await??;
 
         let stop = async {
             sleep(CALM_FOR).await;
@@ -79,10 +95,13 @@ fn run_without_faults<A: Application>(scale: u64) -> [Figures; 3] {
             Arc::clone(&deployment).serve(client.with_timeout(REMOTE_TIMEOUT)),
             stop
         );
-        let figures = [beside_leader??, beside_follower??, remote?];
+        let figures = [beside_leader??, beside_follower??, remote?].map(|seen| {
+            let round_trips = seen.total.div_duration_f64(round_trip) / seen.commits as f64;
+            (seen, round_trips)
+        });
 
-        for (place, seen) in PLACES.iter().zip(&figures) {
-            println!("{} {place}: ({}, {}, {})", A::NAME, seen.commits, seen.runs, seen.slowest.as_millis());
+        for (place, (seen, round_trips)) in PLACES.iter().zip(&figures) {
+            println!("{} {place}: ({}, {}, {round_trips:.1}, {})", A::NAME, seen.commits, seen.runs, seen.slowest.as_millis());
             assert!(seen.errors.is_empty(), "requests have failed {place}: {:?}", seen.errors);
         }
         deployment.check(&client).await?;
@@ -92,9 +111,14 @@ fn run_without_faults<A: Application>(scale: u64) -> [Figures; 3] {
 
 fn assert_not_worse<A: Application>(recorded: Recorded) {
     let figures = run_without_faults::<A>(1);
-    for ((place, seen), (commits, runs, slowest_ms)) in PLACES.iter().zip(figures).zip(recorded) {
+    let shares = figures.each_ref().map(|(seen, _)| seen.commits as f64);
+    let is_fair = shares.iter().all(|one| shares.iter().all(|other| *one <= SHARE_RATIO_MAX * other));
+    assert!(is_fair, "the commits {PLACES:?} are {shares:?}");
+
+    for ((place, (seen, mean)), (commits, runs, round_trips, slowest_ms)) in PLACES.iter().zip(figures).zip(recorded) {
         assert!(seen.commits >= commits * 4 / 5, "{} commits {place}, and {commits} are recorded", seen.commits);
         assert!(seen.runs <= runs * 3 / 2, "{} runs {place}, and {runs} are recorded", seen.runs);
+        assert!(mean <= 1.5 * round_trips, "a call {place} takes {mean:.1} round trips, and {round_trips} are recorded");
 
         let recorded = Duration::from_millis(slowest_ms);
         let limit = 2 * recorded + Duration::from_millis(250);

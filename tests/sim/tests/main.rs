@@ -21,6 +21,7 @@ mod seeds;
 mod situations;
 mod slow_calls;
 mod spans;
+mod turns;
 mod watches;
 
 kontiki_testing::deterministic!();

@@ -31,6 +31,8 @@ pub struct Figures {
     pub commits: u64,
     /// The runs of all transactions.
     pub runs: u64,
+    /// The time that all requests have taken.
+    pub total: Duration,
     /// The longest that a request has taken, or that background work has waited.
     pub slowest: Duration,
     /// The errors of the other requests.
@@ -191,7 +193,9 @@ impl<A: Application> Deployment<A> {
 
         let mut figures = figures.lock();
         figures.commits += u64::from(result.is_ok());
-        figures.slowest = figures.slowest.max((self.clock)() - began);
+        let took = (self.clock)() - began;
+        figures.total += took;
+        figures.slowest = figures.slowest.max(took);
         result.map(drop)
     }
 
