@@ -349,10 +349,10 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
+    use crate::Node;
     use crate::base::env::Env;
+    use crate::base::options::NodeOptions;
     use crate::cluster::members::level;
-    use crate::start::site::BuilderOptions;
-    use crate::{Node, NodeOptions};
 
     /// Tests what a start opens before any task runs.
     #[tokio::test(flavor = "multi_thread")]
