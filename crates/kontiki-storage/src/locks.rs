@@ -176,6 +176,13 @@ impl Locks {
         self.iter().find(|(_, held)| held.vote.version <= at && held.intents.overlaps(keys)).map(|(txn, _)| txn)
     }
 
+    /// Returns the lowest of these keys that may not be written now, with a transaction that has locked it.
+    pub fn first_locked(&self, keys: &Spans) -> Option<(Bytes, TxnId)> {
+        let locked = self.iter().flat_map(|(txn, held)| [(&held.intents, txn), (&held.reads, txn)]);
+        let (key, txn) = locked.filter_map(|(spans, txn)| Some((spans.first_common(keys)?, txn))).min()?;
+        Some((key.clone(), txn))
+    }
+
     /// The version of the oldest lock.
     pub(crate) fn oldest(&self) -> Option<Version> {
         self.iter().map(|(_, held)| held.vote.version).min()

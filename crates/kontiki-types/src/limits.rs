@@ -32,6 +32,9 @@ pub const CONDITION_RAISED_RANGES_MAX: usize = 1024;
 /// takes about 160 ms during apply. Deleted keys are scanned too, but cannot count towards the limit, because replicas drop them at
 /// different times. This limit is part of the replicated format.
 pub const CONDITION_KEYS_MAX: usize = CONDITION_RANGES_MAX * CONDITION_RANGE_KEYS_MAX;
+/// The maximum size of the values that the conditions of one write cover in one partition, counted once for each condition. Reading
+/// that much takes about 300 ms during apply. The leader measures it before it proposes the write.
+pub const CONDITION_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// Takes the place of [`WRITE_RAISED_OPS_MAX`] below cluster level 17.
 pub const WRITE_OPS_MAX: usize = 4096;
 /// Takes the place of [`WRITE_RAISED_CONDITIONS_MAX`] below cluster level 17.

@@ -12,7 +12,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::spans::Spans;
+pub use self::spans::{Spans, blind_writes};
 pub use self::turn::{TURNS_MAX, TurnRequest};
 use crate::NamespaceId;
 use crate::lease::{EndStep, LeaseId};

@@ -2,6 +2,8 @@
 //! transactions on the claimed keys wait for its release. Otherwise continuously overlapping locks would starve a writer, or keep
 //! a key from expiring. Claims only delay proposals, so they affect fairness but not correctness.
 
+use std::collections::VecDeque;
+
 use kontiki_types::txn::{Spans, TxnStep};
 use kontiki_types::{Condition, KeyRange, Op};
 use parking_lot::Mutex;
@@ -18,14 +20,24 @@ pub struct Claim(#[expect(dead_code, reason = "it is held, not used")] watch::Re
 
 /// The claims in one partition, the oldest first.
 #[derive(Default)]
-pub(crate) struct Claims(Mutex<Vec<(Spans, watch::Sender<()>)>>);
+pub(crate) struct Claims(Mutex<List>);
+
+#[derive(Default)]
+struct List {
+    claims: VecDeque<(Spans, watch::Sender<()>)>,
+    /// The number of claims that were left after the released ones were last purged.
+    len_after_purge: usize,
+}
 
 impl Claims {
     pub(crate) fn add(&self, keys: Spans) -> Claim {
         let (ended, claim) = watch::channel(());
-        let mut claims = self.0.lock();
-        claims.retain(|(_, ended)| !ended.is_closed());
-        claims.push((keys, ended));
+        let mut list = self.0.lock();
+        if list.claims.len() > 2 * list.len_after_purge {
+            list.claims.retain(|(_, ended)| !ended.is_closed());
+            list.len_after_purge = list.claims.len();
+        }
+        list.claims.push_back((keys, ended));
         Claim(claim)
     }
 
@@ -48,13 +60,16 @@ impl Claims {
     /// Finds the oldest claim that overlaps the keys of a transaction step, or the home keys of the leases that the step uses.
     fn oldest_overlapping(&self, step: &TxnStep) -> Option<watch::Sender<()>> {
         let part = step.part()?;
-        let mut claims = self.0.lock();
-        claims.retain(|(_, ended)| !ended.is_closed());
+        let mut list = self.0.lock();
+        let claims = &mut list.claims;
+        while claims.front().is_some_and(|(_, ended)| ended.is_closed()) {
+            claims.pop_front();
+        }
         if claims.is_empty() {
             return None;
         }
         let homes = step.lease_homes().map(|at| KeyRange::of_key(at));
         let keys = part.conditions().map(Condition::span).chain(part.ops().map(Op::span)).chain(homes).collect();
-        claims.iter().find(|(claimed, _)| claimed.overlaps(&keys)).map(|(_, ended)| ended.clone())
+        claims.iter().find(|(claimed, ended)| !ended.is_closed() && claimed.overlaps(&keys)).map(|(_, ended)| ended.clone())
     }
 }

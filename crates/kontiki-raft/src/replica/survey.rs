@@ -2,13 +2,17 @@
 //! code calls this pre-scan a `Survey`. It visits a bounded number of keys at a time, and other writes are applied in between.
 //! Those writes therefore do not wait while a range delete or a range condition iterates over many deleted keys. If the node has
 //! a memory budget, the write then reserves [the memory](crate::replica::range_memory) that its apply will need.
+//!
+//! The leader also weighs the stored values that the write uses. It refuses a write whose conditions read too much, and packs
+//! fewer heavy writes into one log entry.
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::FutureExt;
-use kontiki_storage::machine::Survey;
+use kontiki_storage::machine::{Lookups, Survey, Weight};
 use kontiki_types::CallError;
+use kontiki_types::limits::CONDITION_BYTES_MAX;
 use kontiki_types::pinned::{self, Body, Change, PinnedStep, Query};
 use kontiki_types::txn::Step;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -28,6 +32,16 @@ const UNRESERVED_BYTES_MAX: usize = 64 * 1024;
 /// The minimum time allowed for a tombstone pre-scan, so that the retries of a caller with a short timeout still make progress.
 const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
+/// What the leader has found out about a write before it proposes it.
+#[derive(Default)]
+pub(super) struct Surveyed {
+    /// What is left of the write's queue timeout.
+    pub(super) queue_timeout: Option<Duration>,
+    /// The memory for its apply.
+    pub(super) reserved: Option<OwnedSemaphorePermit>,
+    pub(super) weight: Weight,
+}
+
 /// Pre-scans the ranges of a leader's writes, and reserves their memory.
 pub(super) struct Surveyor {
     shared: Arc<Shared>,
@@ -40,17 +54,17 @@ impl Surveyor {
         Self { shared, range_memory }
     }
 
-    /// Pre-scans a write's ranges for tombstones, and reserves the memory for its apply. Returns what is left of the queue
-    /// timeout, and the reservation. If the time runs out, the write is refused, and its retry skips the deleted
-    /// keys that have been found so far.
+    /// Pre-scans a write's ranges for tombstones, and reserves the memory for its apply. If the time runs out, the write is
+    /// refused, and its retry skips the deleted keys that have been found so far.
     pub(super) async fn survey(
         &self,
         step: &Step<Bytes>,
         survey: Survey,
         queue_timeout: Option<Duration>,
-    ) -> Result<(Option<Duration>, Option<OwnedSemaphorePermit>), CallError> {
-        if self.shared.reader.is_short(&survey, SHORT_KEYS_MAX.min(self.shared.disk.keys_per_survey_step())) {
-            return Ok((queue_timeout, None));
+    ) -> Result<Surveyed, CallError> {
+        let short_keys_max = SHORT_KEYS_MAX.min(self.shared.disk.keys_per_survey_step());
+        if let Some(found) = self.shared.reader.survey_if_short(&survey, short_keys_max) {
+            return Ok(Surveyed { queue_timeout, reserved: None, weight: checked_weight(&found)? });
         }
 
         let began = Instant::now();
@@ -60,41 +74,52 @@ impl Surveyor {
             self.shared.outage().unwrap_or_else(|| overloaded(what, limit_ms))
         };
 
-        let bytes = timeout(limit, self.memory_for(step, survey))
+        let found = timeout(limit, self.scan(step, survey))
             .await
             .map_err(|_| late("the time in ms that a write waits for its ranges to be searched for deleted keys"))??;
+        let weight = checked_weight(&found)?;
+
+        let bytes = found.kept_bytes();
         let reserved = match self.range_memory.get().filter(|_| bytes > UNRESERVED_BYTES_MAX) {
             Some(memory) => timeout(limit.saturating_sub(began.elapsed()), memory.reserve(bytes))
                 .await
                 .map_err(|_| late("the time in ms that a write waits for the memory that other range deletes use"))?,
             None => None,
         };
-        Ok((
-            queue_timeout.map(|queue_timeout| queue_timeout.saturating_sub(began.elapsed()).max(queue_timeout.min(TIMEOUT_MIN))),
-            reserved,
-        ))
+        let left = |whole: Duration| whole.saturating_sub(began.elapsed()).max(whole.min(TIMEOUT_MIN));
+        Ok(Surveyed { queue_timeout: queue_timeout.map(left), reserved, weight })
     }
 
-    /// Runs the tombstone pre-scan, and returns the bytes of memory that applying the write needs. Only an etcd transaction can
-    /// exceed the memory limit, because other writes delete a limited number of keys.
-    async fn memory_for(&self, step: &Step<Bytes>, mut survey: Survey) -> Result<usize, CallError> {
+    /// Adds the values of single keys to the weight of a write's ranges.
+    pub(super) async fn weigh(&self, lookups: Lookups, ranges: Weight) -> Result<Weight, CallError> {
+        let reader = self.shared.reader.clone();
+        let keys = match reader.weigh_cached(&lookups) {
+            Some(weight) => weight,
+            // A key that cannot be read is reported by the steps that follow.
+            None => self.shared.disk.read(ReadKind::Other, move || reader.weigh(&lookups)).await?.unwrap_or_default(),
+        };
+
+        let weight = Weight { read_bytes: ranges.read_bytes + keys.read_bytes, ..keys };
+        weight.check()?;
+        Ok(weight)
+    }
+
+    /// Runs the tombstone pre-scan, and returns what it has found. Only an etcd transaction can exceed the memory limit, because
+    /// other writes delete a limited number of keys.
+    async fn scan(&self, step: &Step<Bytes>, mut survey: Survey) -> Result<Survey, CallError> {
         let (Some(memory), Step::Pinned(pinned)) = (self.range_memory.get(), step) else {
-            return Ok(self.run_survey(survey, usize::MAX).await.kept_bytes());
+            return Ok(self.run_survey(survey, usize::MAX).await);
         };
         if let Change::Txn(txn) = &pinned.change
             && (txn.blocks.len() > 1 || txn.compares().next().is_some())
         {
             if self.run_survey(survey, usize::MAX).await.kept_bytes() == 0 {
-                return Ok(0);
+                return Ok(Survey::default());
             }
             survey = self.survey_of_chosen_branches(txn).await?;
         }
         let found = self.run_survey(survey, memory.bytes_max).await;
-        if found.kept_bytes() > memory.bytes_max {
-            Err(memory.exceeded(found.kept_keys()).into())
-        } else {
-            Ok(found.kept_bytes())
-        }
+        if found.kept_bytes() > memory.bytes_max { Err(memory.exceeded(found.kept_keys()).into()) } else { Ok(found) }
     }
 
     /// Returns a pre-scan of only those branches that an etcd transaction would take now. A write that is applied before the
@@ -110,10 +135,10 @@ impl Surveyor {
         Ok(Survey::of(&self.shared.reader.descriptor(), &step).unwrap_or_default())
     }
 
-    /// Runs a pre-scan until it is complete, or the keys found need more than `kept_bytes_max` bytes of memory. If the replica
-    /// stops, returns an empty pre-scan, and the proposal that follows reports the error.
+    /// Runs a pre-scan until it is complete, the keys found need more than `kept_bytes_max` bytes of memory, or the conditions
+    /// exceed their limit. If the replica stops, returns an empty pre-scan, and the proposal that follows reports the error.
     async fn run_survey(&self, mut survey: Survey, kept_bytes_max: usize) -> Survey {
-        while !survey.is_over() && survey.kept_bytes() <= kept_bytes_max {
+        while !survey.is_over() && survey.kept_bytes() <= kept_bytes_max && survey.condition_bytes() <= CONDITION_BYTES_MAX {
             let (done, stepped) = oneshot::channel();
             let _ = self
                 .shared
@@ -124,4 +149,11 @@ impl Surveyor {
         }
         survey
     }
+}
+
+/// Returns the weight of the ranges that a pre-scan has passed, unless it is too high.
+fn checked_weight(found: &Survey) -> Result<Weight, CallError> {
+    let weight = Weight { read_bytes: found.condition_bytes(), rewritten_bytes: 0 };
+    weight.check()?;
+    Ok(weight)
 }

@@ -1,4 +1,4 @@
-//! Tests that a write over many deleted keys delays only itself.
+//! Tests that a write over many deleted keys or large values delays only itself.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -91,4 +91,16 @@ async fn a_write_whose_survey_outlasts_its_caller_is_refused() {
     assert!(matches!(&error, CallError::Retry(Retry::Overloaded { what, .. }) if what.contains("deleted keys")), "{error}");
     held_back.store(false, Ordering::SeqCst);
     assert!(get(&leader, &ReadLevel::Linearizable, "kz").await.expect("reads").is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn touches_fill_log_entries_as_puts_of_their_values_would() {
+    let cluster = Cluster::start_patient().await;
+    let leader = cluster.leader().await;
+    leader.write(put("large", &"v".repeat(600_000), None)).await.expect("puts");
+
+    let before = leader.reader().applied_index();
+    let touch = |_| leader.write(write_of(vec![Op::Touch { key: user("large"), ttl_ms: 3_600_000 }]));
+    futures::future::try_join_all((0..8).map(touch)).await.expect("touches");
+    assert!(leader.reader().applied_index() >= before + 8, "two touches have shared an entry");
 }

@@ -1,14 +1,16 @@
-//! Orders the two-phase commits that this node coordinates over a slow network.
+//! Orders the two-phase commits of this node that compete for the same keys.
 //!
-//! A commit takes three round trips, but one that runs into a lock takes about twelve. So a commit first waits for the earlier ones
-//! that will lock the same keys. That may take longer than one attempt of its caller, so a retry keeps the place of the first attempt.
+//! A commit takes three round trips, but one that runs into a lock takes about twelve, and leaves an abort in the log. So a commit
+//! first waits for the earlier ones that will lock the same keys. On a slow network every commit enters the queue, and a retry keeps
+//! the place of its caller's first attempt. Otherwise a commit enters only after a conflict, or if others already queue for its keys.
 //!
 //! **Invariant:** the queue only delays commits and repeats their results. Locks and sessions alone make them correct.
 
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use kontiki_types::txn::{Branch, Spans, TxnId};
-use kontiki_types::{CallError, PartitionId, WriteReply};
+use kontiki_types::txn::{Branch, TxnId};
+use kontiki_types::{Bytes, CallError, PartitionId, WriteReply};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -25,39 +27,46 @@ pub(crate) enum Phase {
     Answered(CommitResult),
 }
 
-/// The commits in order of arrival.
+/// The queued commits, numbered in order of arrival.
 #[derive(Default)]
-pub(crate) struct CommitQueue(Mutex<Vec<Weak<QueuedCommit>>>);
+pub(crate) struct CommitQueue(Arc<Mutex<Index>>);
 
-/// A place in the queue, which lasts until it is dropped.
+#[derive(Default)]
+struct Index {
+    last_number: u64,
+    /// The latest commit of each request.
+    by_id: BTreeMap<TxnId, Arc<QueuedCommit>>,
+    by_key: BTreeMap<(Bytes, u64), Arc<QueuedCommit>>,
+}
+
+/// What the queue knows of a commit.
 pub(crate) struct QueuedCommit {
     /// The id of the first attempt.
     pub(crate) id: TxnId,
     /// The participants that the caller expects. A result is valid only for a caller that expects the same.
     pub(crate) expected: Vec<PartitionId>,
-    /// The keys that the commit will lock for writing.
-    pub(crate) keys: Spans,
+    /// The keys for which the commit queues. The start of a range stands for the range.
+    pub(crate) keys: Vec<Bytes>,
     pub(crate) phase: watch::Receiver<Phase>,
     /// The caller has given up unless it retries before this time.
     pub(crate) awaited_until: Mutex<Instant>,
 }
 
+/// A place in the queue, which lasts until it is dropped.
+pub(crate) struct Place {
+    index: Arc<Mutex<Index>>,
+    number: u64,
+    commit: Arc<QueuedCommit>,
+}
+
 /// The result of entering the queue.
 pub(crate) enum Entered {
-    New(Arc<QueuedCommit>),
+    New(Place),
     /// The request is a retry, and this is the phase of its coordinator.
     Retry(watch::Receiver<Phase>),
 }
 
 impl QueuedCommit {
-    pub(crate) fn awaited_until(&self) -> Instant {
-        *self.awaited_until.lock()
-    }
-
-    pub(crate) fn is_awaited(&self) -> bool {
-        Instant::now() < self.awaited_until()
-    }
-
     fn is_answered(&self) -> bool {
         matches!(*self.phase.borrow(), Phase::Answered(_))
     }
@@ -67,38 +76,82 @@ impl QueuedCommit {
     }
 }
 
-impl CommitQueue {
-    pub(crate) fn enter(&self, commit: QueuedCommit) -> Entered {
-        let mut queue = self.0.lock();
-        queue.retain(|queued| queued.strong_count() > 0);
+impl Index {
+    /// Returns the phase of an unanswered commit that needs one of the keys, and is the nearest before `number` for that key.
+    fn blocker(&self, keys: &[Bytes], number: u64) -> Option<watch::Receiver<Phase>> {
+        let mut ahead = keys.iter().flat_map(|key| self.by_key.range((key.clone(), 0)..(key.clone(), number)).rev());
+        ahead.find(|(_, queued)| !queued.is_answered()).map(|(_, queued)| queued.phase.clone())
+    }
+}
 
-        let is_same = |queued: &Arc<QueuedCommit>| queued.id == commit.id && queued.expected == commit.expected;
-        if let Some(first) = queue.iter().filter_map(Weak::upgrade).filter(is_same).find(|queued| !queued.has_failed()) {
-            let awaited_until = first.awaited_until().max(commit.awaited_until());
-            *first.awaited_until.lock() = awaited_until;
+impl CommitQueue {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().by_key.is_empty()
+    }
+
+    /// Returns whether an unanswered commit queues for one of the keys.
+    pub(crate) fn has_any(&self, keys: &[Bytes]) -> bool {
+        self.0.lock().blocker(keys, u64::MAX).is_some()
+    }
+
+    pub(crate) fn enter(&self, commit: QueuedCommit) -> Entered {
+        let mut index = self.0.lock();
+        if let Some(first) = index.by_id.get(&commit.id).filter(|first| first.expected == commit.expected && !first.has_failed())
+        {
+            let mut awaited_until = first.awaited_until.lock();
+            *awaited_until = commit.awaited_until.into_inner().max(*awaited_until);
             return Entered::Retry(first.phase.clone());
         }
 
+        index.last_number += 1;
+        let number = index.last_number;
         let commit = Arc::new(commit);
-        queue.push(Arc::downgrade(&commit));
-        Entered::New(commit)
+        index.by_id.insert(commit.id, commit.clone());
+        index.by_key.extend(commit.keys.iter().map(|key| ((key.clone(), number), commit.clone())));
+        Entered::New(Place { index: self.0.clone(), number, commit })
+    }
+}
+
+impl Place {
+    fn awaited_until(&self) -> Instant {
+        *self.commit.awaited_until.lock()
     }
 
-    /// Returns the phase of the nearest commit that is ahead of this one, unanswered, and needs some of the same keys.
-    pub(crate) fn blocker_of(&self, commit: &Arc<QueuedCommit>) -> Option<watch::Receiver<Phase>> {
-        let queue = self.0.lock();
-        let from_own = queue.iter().rev().skip_while(|queued| queued.as_ptr() != Arc::as_ptr(commit));
-        let mut ahead = from_own.skip(1).filter_map(Weak::upgrade);
-        ahead.find(|queued| !queued.is_answered() && queued.keys.overlaps(&commit.keys)).map(|queued| queued.phase.clone())
+    pub(crate) fn is_awaited(&self) -> bool {
+        Instant::now() < self.awaited_until()
+    }
+
+    fn blocker(&self) -> Option<watch::Receiver<Phase>> {
+        self.index.lock().blocker(&self.commit.keys, self.number)
+    }
+
+    /// Returns whether an unanswered commit is ahead of this one, and needs some of the same keys.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.blocker().is_some()
     }
 
     /// Waits until no commit blocks this one, or until its caller has given up.
-    pub(crate) async fn wait_for_turn(&self, commit: &Arc<QueuedCommit>) {
-        while commit.is_awaited()
-            && let Some(mut blocker) = self.blocker_of(commit)
+    pub(crate) async fn wait_for_turn(&self) {
+        while self.is_awaited()
+            && let Some(mut blocker) = self.blocker()
         {
             let answered = blocker.wait_for(|phase| matches!(phase, Phase::Answered(_)));
-            let _ = timeout_at(commit.awaited_until(), answered).await;
+            // Without a sender, the node is stopping, and the blocker will never be answered.
+            if timeout_at(self.awaited_until(), answered).await.is_ok_and(|answered| answered.is_err()) {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut index = self.index.lock();
+        for key in &self.commit.keys {
+            index.by_key.remove(&(key.clone(), self.number));
+        }
+        if index.by_id.get(&self.commit.id).is_some_and(|latest| Arc::ptr_eq(latest, &self.commit)) {
+            index.by_id.remove(&self.commit.id);
         }
     }
 }

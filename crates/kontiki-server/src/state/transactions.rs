@@ -2,10 +2,10 @@
 //! this state. None of it survives a restart, and none needs to.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
+use kontiki_types::PartitionId;
 use kontiki_types::txn::TxnId;
-use kontiki_types::{Bytes, PartitionId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -15,15 +15,11 @@ use super::turns::Turns;
 /// When the resolver first saw each transaction's lock or commit decision on this node's replicas.
 pub(crate) type FirstSeen = BTreeMap<(PartitionId, TxnId), Instant>;
 
-/// The FIFO queue of the coordinators that have run into a lock, and have the same anchor.
-type RetryQueue = tokio::sync::Mutex<()>;
-
 /// The node's in-memory transaction state.
 #[derive(Default)]
 pub(crate) struct Transactions {
     turns: Turns,
     queue: CommitQueue,
-    retry_queues: Mutex<BTreeMap<Bytes, Weak<RetryQueue>>>,
     resolved: Mutex<BTreeSet<TxnId>>,
     preparing: Mutex<Vec<TxnId>>,
     first_seen: Mutex<Arc<FirstSeen>>,
@@ -47,17 +43,9 @@ impl Transactions {
         &self.turns
     }
 
-    /// The order of commits over a slow network.
+    /// The order of the commits that compete for the same keys.
     pub(crate) fn queue(&self) -> &CommitQueue {
         &self.queue
-    }
-
-    /// Returns the queue in which the commits with this anchor retry. With backoff alone they would keep aborting each other.
-    pub(crate) fn retry_queue(&self, anchor: &Bytes) -> Arc<RetryQueue> {
-        let mut queues = self.retry_queues.lock();
-        let queue = queues.get(anchor).and_then(Weak::upgrade).unwrap_or_default();
-        queues.insert(anchor.clone(), Arc::downgrade(&queue));
-        queue
     }
 
     /// Records that a coordinator is waiting for the votes on a large transaction. Its locks may be old, but are not abandoned.
@@ -88,9 +76,8 @@ impl Transactions {
         *self.first_seen.lock() = Arc::new(seen);
     }
 
-    /// Forgets the busy keys and the retry queues that are no longer used.
+    /// Forgets the busy keys that are no longer used.
     pub(crate) fn sweep(&self) {
         self.turns.sweep();
-        self.retry_queues.lock().retain(|_, queue| queue.strong_count() > 0);
     }
 }

@@ -3,7 +3,6 @@
 //! decides the outcome) is final.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -11,16 +10,16 @@ use kontiki_observe::{Blocker, TRACE_TARGET, blocked, inherit, waiting};
 use kontiki_storage::sessions::fingerprint_txn;
 use kontiki_types::report::Stage;
 use kontiki_types::txn::{
-    Branch, BranchRefusals, Commit, Decision, LeaseUses, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote,
+    Branch, BranchRefusals, Commit, Decision, LeaseUses, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote, blind_writes,
 };
 use kontiki_types::{
     Bytes, CallError, Condition, Descriptor, KeyRange, Level, Op, PartitionId, Reject, RequestId, Version, limits,
 };
-use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::steps::{LOCK_TIMEOUT, Steps};
-use crate::state::commit_queue::{CommitResult, Entered, Phase, QueuedCommit};
+use crate::state::commit_queue::{CommitResult, Entered, Phase, Place, QueuedCommit};
 use crate::state::this_node::ThisNode;
 
 /// A coordinator counts as a write of at least this size, so that admission control also bounds the number of coordinator
@@ -31,9 +30,9 @@ const ADMITTED_BYTES_MIN: usize = 16 * 1024;
 const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// The maximum running time of a coordinator. A coordinator outlives its caller, whose timeout may be unbounded.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// Commits use the `CommitQueue` from this round trip on. Below it, a conflict is cheap, and fits into one attempt of the caller.
-const QUEUED_FROM: Duration = Duration::from_millis(50);
-/// After a conflict, the timeout of a queued commit is at least this many round trips.
+/// From this round trip on, the network counts as slow. Below it, a conflict is cheap, and fits into one attempt of the caller.
+const SLOW_FROM: Duration = Duration::from_millis(50);
+/// After a conflict, the timeout of a commit on a slow network is at least this many round trips.
 const CONFLICT_ROUND_TRIPS: u32 = 40;
 /// How long a caller may take between two attempts, not counting its round trips.
 const RETRIED_WITHIN: Duration = Duration::from_secs(1);
@@ -57,6 +56,7 @@ pub(crate) async fn commit(
     let (phase, phases) = watch::channel(Phase::Preparing);
     let mut coordinator = Coordinator {
         queued: None,
+        is_slow: false,
         phase,
         this: this.clone(),
         home: home.id,
@@ -71,7 +71,7 @@ pub(crate) async fn commit(
         started: Instant::now(),
     };
 
-    if let Some(earlier) = coordinator.enter_queue() {
+    if let Some(earlier) = coordinator.enter_queue(false) {
         return answer(this, earlier).await;
     }
 
@@ -102,8 +102,9 @@ fn retried_within(this: &ThisNode) -> Duration {
 
 struct Coordinator {
     this: ThisNode,
-    /// The commit's place in the queue, if the network is slow.
-    queued: Option<Arc<QueuedCommit>>,
+    queued: Option<Place>,
+    /// Whether the commit has entered the queue because the network is slow.
+    is_slow: bool,
     phase: watch::Sender<Phase>,
     /// The partition that decides the outcome. It holds the anchor, the smallest key that the transaction writes.
     home: PartitionId,
@@ -179,13 +180,6 @@ struct Ended {
     is_in_doubt: bool,
 }
 
-/// The conflicts of one commit. Dropping this value lets the next commit in its retry queue run.
-#[derive(Default)]
-struct Retries {
-    conflicts: u32,
-    _head: Option<OwnedMutexGuard<()>>,
-}
-
 impl Coordinator {
     async fn run(mut self) {
         if let Err(error) = self.coordinate().await {
@@ -193,7 +187,9 @@ impl Coordinator {
         }
 
         // The caller may be between two attempts, so keep the result for its next one.
-        if let Some(_place) = self.queued.take() {
+        if self.is_slow
+            && let Some(_place) = self.queued.take()
+        {
             let kept_for = retried_within(&self.this);
             drop(self);
             sleep(kept_for).await;
@@ -211,7 +207,7 @@ impl Coordinator {
             let keys = self.txn.write.conditions.iter().map(Condition::span).collect();
             claim = this.replicas.get(self.home).map(|home| home.claim_keys(keys));
         }
-        let mut retries = Retries::default();
+        let mut conflicts = 0;
         loop {
             let Ended { decision, outcome, ranges, error, is_in_doubt } = self.attempt().await?;
             let answer = match outcome {
@@ -229,21 +225,19 @@ impl Coordinator {
                 Outcome::Aborted(attempt) => {
                     this.metrics.txn.aborts.inc();
                     // The network may have become slow during the attempt.
-                    self.enter_queue();
-                    if self.queued.is_some() {
+                    self.enter_queue(error.is_none());
+                    if self.is_slow {
                         self.within = self.within.max(this.network.round_trip() * CONFLICT_ROUND_TRIPS);
                     }
 
                     // Retry a conflict while the caller still waits and time remains. Release the locks before waiting, so that
-                    // the other transaction can finish.
-                    if error.is_none() && self.is_awaited() && self.started.elapsed() < self.within / 2 {
+                    // the other transaction can finish. A commit whose turn came at the last moment can still retry.
+                    if error.is_none() && self.is_awaited() && self.started.elapsed() < self.within * 5 / 8 {
                         self.phase.send_replace(Phase::Blocked(self.contended.unwrap_or(self.home)));
                         self.resolve(decision, &ranges).await;
-                        if self.queued.is_some() {
-                            self.wait_for_turn().await?;
-                        } else {
-                            self.wait_to_retry(&mut retries).await;
-                        }
+                        self.back_off(conflicts).await;
+                        conflicts += 1;
+                        self.wait_for_turn().await?;
                         claim = claim.or_else(|| Some(this.replicas.get(self.home)?.claim(self.txn.ops())));
                         self.id.attempt = attempt.saturating_add(1);
                         continue;
@@ -255,34 +249,40 @@ impl Coordinator {
             // The decision is durable, so the caller need not wait until the participants have released their locks.
             this.metrics.txn.commits.inc_by(answer.is_ok().into());
             self.phase.send_replace(Phase::Answered(answer));
-            drop((claim, retries));
+            drop(claim);
             self.resolve(decision, &ranges).await;
             return Ok(());
         }
     }
 
-    /// After the first conflict, waits to reach the head of the anchor's retry queue. After later ones, backs off.
-    async fn wait_to_retry(&self, retries: &mut Retries) {
-        let within = (self.within / 2).saturating_sub(self.started.elapsed());
-        if retries.conflicts == 0 {
-            let queue = self.this.transactions.retry_queue(&self.anchor);
-            *retries = Retries { conflicts: 0, _head: timeout(within, queue.lock_owned()).await.ok() };
-        } else if let Ok(client) = self.this.network.client(within) {
-            sleep(client.conflict_backoff(retries.conflicts).min(within)).await;
+    /// Takes a place in the queue if that is worthwhile. If another coordinator has one for the same request, returns its phase
+    /// instead.
+    fn enter_queue(&mut self, has_conflicted: bool) -> Option<watch::Receiver<Phase>> {
+        let queue = self.this.transactions.queue();
+        let is_slow = self.this.network.round_trip() >= SLOW_FROM;
+        if self.queued.is_some() {
+            self.is_slow |= is_slow;
+            return None;
         }
-        retries.conflicts += 1;
-    }
-
-    /// Takes a place in the queue if the network is slow. If another coordinator has one for the same request, returns its phase instead.
-    fn enter_queue(&mut self) -> Option<watch::Receiver<Phase>> {
-        if self.queued.is_some() || self.this.network.round_trip() < QUEUED_FROM {
+        if !is_slow && !has_conflicted && queue.is_empty() {
             return None;
         }
 
-        let entered = self.this.transactions.queue().enter(QueuedCommit {
+        // On a fast network, commits that compare a key find out sooner together that the first of them has changed it.
+        let conditions = if is_slow { &[][..] } else { &self.txn.write.conditions[..] };
+        let written = blind_writes(conditions.iter(), self.txn.ops()).into_iter();
+        let mut keys: Vec<_> = written.filter(|span| !self.home_range.contains_range(span)).map(|span| span.start).collect();
+        if !is_slow && has_conflicted {
+            // A commit does not lock its anchor, but others may keep locking it.
+            keys.push(self.anchor.clone());
+        } else if !is_slow && !queue.has_any(&keys) {
+            return None;
+        }
+
+        let entered = queue.enter(QueuedCommit {
             id: TxnId { attempt: 0, ..self.id },
             expected: self.expected.clone(),
-            keys: self.txn.ops().map(Op::span).filter(|span| !self.home_range.contains_range(span)).collect(),
+            keys,
             phase: self.phase.subscribe(),
             awaited_until: (self.started + self.within + retried_within(&self.this)).into(),
         });
@@ -290,25 +290,48 @@ impl Coordinator {
             Entered::New(place) => self.queued = Some(place),
             Entered::Retry(earlier) => return Some(earlier),
         }
+        self.is_slow = is_slow;
         None
     }
 
-    /// Waits for the conflicting commits that are ahead in the queue. The timeout begins afterwards.
-    async fn wait_for_turn(&mut self) -> Result<(), CallError> {
-        let queue = self.this.transactions.queue();
-        let Some(queued) = self.queued.as_ref().filter(|queued| queue.blocker_of(queued).is_some()) else { return Ok(()) };
+    /// Returns how much longer the commit may wait for other transactions. If it gives up by then, its caller learns in time that
+    /// nothing was applied.
+    fn patience(&self) -> Duration {
+        (self.within / 2).saturating_sub(self.started.elapsed())
+    }
 
-        self.phase.send_replace(Phase::Blocked(self.home));
-        queue.wait_for_turn(queued).await;
-        if !queued.is_awaited() {
-            return Err(CallError::unavailable(BLOCKED));
+    /// Pauses for a random time after repeated conflicts, because the queue does not order the commits of other nodes.
+    async fn back_off(&self, earlier_conflicts: u32) {
+        if earlier_conflicts > 0
+            && !self.is_slow
+            && let Ok(client) = self.this.network.client(self.within)
+        {
+            sleep(client.conflict_backoff(earlier_conflicts).min(self.patience())).await;
         }
+    }
 
-        // The previous commit is sending its `Resolve` now. A head start lets that arrive first, and is two round trips quicker than
-        // waiting for its reply.
-        sleep(self.this.network.round_trip() / 4).await;
+    /// Waits for the conflicting commits that are ahead in the queue. On a slow network, the timeout begins afterwards.
+    async fn wait_for_turn(&mut self) -> Result<(), CallError> {
+        let Some(place) = self.queued.as_ref().filter(|place| place.is_blocked()) else { return Ok(()) };
+
+        self.phase.send_replace(Phase::Blocked(self.contended.unwrap_or(self.home)));
+        if self.is_slow {
+            place.wait_for_turn().await;
+            if !place.is_awaited() {
+                return Err(CallError::unavailable(BLOCKED));
+            }
+
+            // The previous commit is sending its `Resolve` now. A head start lets that arrive first, and is two round trips quicker
+            // than waiting for its reply.
+            sleep(self.this.network.round_trip() / 4).await;
+            self.started = Instant::now();
+        } else {
+            timeout(self.patience(), place.wait_for_turn()).await.map_err(|_| CallError::unavailable(BLOCKED))?;
+            // Go on as after a conflict. The earlier commit may still hold its locks, and the first attempt may have been aborted
+            // before the caller retried.
+            self.id.attempt = self.id.attempt.max(1);
+        }
         self.phase.send_replace(Phase::Preparing);
-        self.started = Instant::now();
         Ok(())
     }
 
@@ -318,7 +341,11 @@ impl Coordinator {
     }
 
     fn is_awaited(&self) -> bool {
-        self.queued.as_ref().map_or(!self.phase.is_closed(), |queued| queued.is_awaited())
+        match &self.queued {
+            Some(place) if self.is_slow => place.is_awaited(),
+            // The queue holds one receiver itself.
+            place => self.phase.receiver_count() > usize::from(place.is_some()),
+        }
     }
 
     /// Runs one attempt. After an error, the attempt's outcome is unknown, and any locks are left to the transaction resolvers.

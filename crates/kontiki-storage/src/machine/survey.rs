@@ -9,7 +9,8 @@
 //!   every replica   survey step ─ survey step ─ … ─ apply               (on the leader, one step that skips the cached runs)
 //! ```
 //!
-//! A survey also estimates how much memory the commands will need for the live keys that they delete or return.
+//! A survey also estimates how much memory the commands will need for the live keys that they delete or return, and how many
+//! bytes their range conditions will read.
 //!
 //! **Invariant:** a survey only fills a cache. It may be cut short, repeated or omitted without changing any result.
 
@@ -36,6 +37,9 @@ const KEPT_KEY_BYTES: usize = 640;
 /// The number of in-memory copies of a deleted key: in its event, the history, the batch, the engine's batch and the memtable.
 const KEY_COPIES: usize = 5;
 
+/// One step of a survey ends once it has passed records of this total size.
+const STEP_BYTES_MAX: usize = 8 * 1024 * 1024;
+
 /// How far a command reads into a range when it is applied, and what it keeps in memory.
 #[derive(Clone, Copy, Debug, Default)]
 struct Reach {
@@ -44,8 +48,8 @@ struct Reach {
     /// The number of live keys that the command keeps in memory, because it deletes or returns them.
     kept_max: usize,
     keeps_values: bool,
-    /// Whether the live keys also count towards [`Survey::condition_keys`].
-    is_condition: bool,
+    /// The number of conditions on the range. With any, the live keys also count towards [`Survey::condition_keys`].
+    conditions: usize,
 }
 
 impl Reach {
@@ -65,6 +69,7 @@ pub struct Survey {
     condition_keys: usize,
     kept_keys: usize,
     kept_bytes: usize,
+    condition_bytes: usize,
 }
 
 impl Survey {
@@ -89,6 +94,11 @@ impl Survey {
     /// Returns an estimate of the memory needed for the keys that the commands will delete or return, in bytes.
     pub fn kept_bytes(&self) -> usize {
         self.kept_bytes
+    }
+
+    /// Returns the size of the records found so far that range conditions will read, counted once for each condition.
+    pub fn condition_bytes(&self) -> usize {
+        self.condition_bytes
     }
 
     pub(super) fn of_commands<'c, 'e: 'c>(
@@ -119,7 +129,12 @@ impl Survey {
     fn add_step<B: AsRef<[u8]>>(&mut self, descriptor: &Descriptor, step: &Step<B>) {
         match step {
             Step::Write(write) => self.add_reads(write.conditions.iter(), write.ops.iter()),
-            Step::Txn(_, step) => step.part().into_iter().for_each(|part| self.add_reads(part.conditions(), part.ops())),
+            Step::Txn(_, step) => {
+                // A read barrier locks its ranges without reading them.
+                if let Some(part) = step.part().filter(|part| !part.is_read_barrier()) {
+                    self.add_reads(part.conditions(), part.ops());
+                }
+            }
             Step::Ends(..) => {}
             Step::Pinned(step) if descriptor.is_pinned() => self.add_pinned(descriptor, &step.change),
             Step::Pinned(_) => {}
@@ -138,7 +153,7 @@ impl Survey {
             if let Condition::Unchanged { start, end, since } = condition
                 && end.as_ref().strip_suffix(&[0]) != Some(start.as_ref())
             {
-                self.add(condition.span(), *since, Reach { is_condition: true, ..Reach::reading(CONDITION_KEYS_MAX) });
+                self.add(condition.span(), *since, Reach { conditions: 1, ..Reach::reading(CONDITION_KEYS_MAX) });
                 has_range = true;
             }
         }
@@ -194,12 +209,13 @@ impl Survey {
             known.live_max = known.live_max.saturating_add(reach.live_max);
             known.kept_max = known.kept_max.saturating_add(reach.kept_max);
             known.keeps_values |= reach.keeps_values;
-            known.is_condition |= reach.is_condition;
+            known.conditions += reach.conditions;
         }
     }
 
     /// Scans at most `keys_left` more keys, and returns whether the pre-scan is complete.
     fn advance(&mut self, engine: &dyn Engine, own: &KeyRange, hints: &Hints, mut keys_left: usize) -> Result<bool, Fault> {
+        let mut passed_bytes = 0;
         while let Some(((start, end, since), mut left)) = self.ranges.pop_first() {
             let range = KeyRange { start, end };
             // Skip a range that extends outside this partition. That can happen because the commands have not been validated yet,
@@ -210,14 +226,18 @@ impl Survey {
 
             let mut keys = Forward::skipping(engine, Some(hints), &range, Version::MAX, since)?;
             let mut goes_on = true;
-            while goes_on && keys_left > 0 {
+            while goes_on && keys_left > 0 && passed_bytes < STEP_BYTES_MAX {
                 keys_left -= 1;
                 let mut stops = false;
                 let is_there = keys.pass(|cursor, part, version| {
                     let is_live = !is_tombstone(cursor.value());
-                    let is_at_limit = left.live_max == 0 || (left.is_condition && self.condition_keys == 0);
+                    passed_bytes += cursor.value().len();
+                    self.condition_bytes += left.conditions * cursor.value().len();
+
+                    let is_condition = left.conditions > 0;
+                    let is_at_limit = left.live_max == 0 || (is_condition && self.condition_keys == 0);
                     stops = version > since || (is_live && is_at_limit);
-                    self.condition_keys = self.condition_keys.saturating_sub(usize::from(is_live && left.is_condition));
+                    self.condition_keys = self.condition_keys.saturating_sub(usize::from(is_live && is_condition));
                     left.live_max = left.live_max.saturating_sub(usize::from(is_live));
                     if is_live && left.kept_max > 0 {
                         left.kept_max -= 1;
@@ -256,12 +276,11 @@ impl Machine {
 }
 
 impl MachineReader {
-    /// Returns whether the pre-scan would visit at most `keys_max` keys, and would not need the disk. Does not block.
-    pub fn is_short(&self, survey: &Survey, keys_max: usize) -> bool {
+    /// Returns the finished pre-scan if it visits at most `keys_max` keys, and does not need the disk. Does not block.
+    pub fn survey_if_short(&self, survey: &Survey, keys_max: usize) -> Option<Survey> {
         let own = &self.descriptor().range;
-        matches!(
-            self.in_cache(|engine| Ok(survey.clone().advance(engine, own, &self.published.hints, keys_max)?)),
-            Some(Ok(true))
-        )
+        let mut survey = survey.clone();
+        let is_over = self.in_cache(|engine| Ok(survey.advance(engine, own, &self.published.hints, keys_max)?))?.ok()?;
+        is_over.then_some(survey)
     }
 }

@@ -107,6 +107,7 @@ fn constants() -> BTreeMap<&'static str, u64> {
         ("WRITE_RAISED_OPS_MAX", limits::WRITE_RAISED_OPS_MAX as u64),
         ("WRITE_RAISED_CONDITIONS_MAX", limits::WRITE_RAISED_CONDITIONS_MAX as u64),
         ("CONDITION_RAISED_RANGES_MAX", limits::CONDITION_RAISED_RANGES_MAX as u64),
+        ("CONDITION_BYTES_MAX", limits::CONDITION_BYTES_MAX as u64),
         ("CONDITION_KEYS_MAX", limits::CONDITION_KEYS_MAX as u64),
     ])
 }

@@ -2,6 +2,7 @@
 //! that depend on that clock: lease renewals, and the expiry of leases and of keys with a TTL.
 
 use kontiki_storage::locks::Locks;
+use kontiki_storage::machine::Weight;
 use kontiki_types::lease::{EndStep, LeaseId};
 use kontiki_types::txn::{Spans, Step, StepReply};
 use kontiki_types::{CallError, Epoch, Level, Reply, Version};
@@ -79,7 +80,7 @@ impl Group {
         }
         let Ok(timestamp) = self.inner.lease_time.timestamp().await else { return };
         let step = Step::Ends(own.epoch, Box::new(EndStep::TrackGrants));
-        let _ = self.shared().proposer.step(step, Version::ZERO, Some(timestamp), None).await;
+        let _ = self.shared().proposer.step(step, Weight::default(), Version::ZERO, Some(timestamp), None).await;
     }
 
     /// Delays new transactions on expiring keys, and waits briefly for existing locks on those keys. Otherwise, overlapping

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use kontiki_observe::{Blocker, blocked};
 use kontiki_storage::locks::Locks;
-use kontiki_storage::machine::{Access, Survey};
+use kontiki_storage::machine::{Access, Lookups, Survey};
 use kontiki_storage::simulation;
 use kontiki_types::report::{Millis, StageTime};
 use kontiki_types::txn::{Spans, Step, StepReply, Txn, TxnStep};
@@ -18,6 +18,7 @@ use super::{Group, LOCK_WAIT_MAX, unexpected};
 use crate::log::read_queue::ReadKind;
 use crate::replica::claims::Claim;
 use crate::replica::proposer::overloaded;
+use crate::replica::survey::Surveyed;
 use crate::replica::timeline::Causes;
 
 /// How long a small `Prepare` may wait in the proposal queue. This is half of the transaction coordinator's timeout for one
@@ -97,11 +98,15 @@ impl Group {
             Box::pin(self.track_grants()).await;
         }
 
-        let mut queue_timeout = queue_timeout.filter(|_| self.partition() != PartitionId::SYSTEM);
-        let mut reserved = None;
+        let queue_timeout = queue_timeout.filter(|_| self.partition() != PartitionId::SYSTEM);
+        let mut surveyed = Surveyed { queue_timeout, ..Surveyed::default() };
         if let Some(survey) = Survey::of(&self.reader().descriptor(), &step) {
-            (queue_timeout, reserved) = Box::pin(self.inner.surveyor.survey(&step, survey, queue_timeout)).await?;
+            surveyed = Box::pin(self.inner.surveyor.survey(&step, survey, queue_timeout)).await?;
         }
+        if let Some(lookups) = Lookups::of(&step) {
+            surveyed.weight = Box::pin(self.inner.surveyor.weigh(lookups, surveyed.weight)).await?;
+        }
+        let Surveyed { queue_timeout, mut reserved, weight } = surveyed;
         if !is_blind_put(&step) && self.reader().is_engine_damaged() {
             Box::pin(self.refuse_if_unreadable(&step)).await?;
         }
@@ -109,13 +114,14 @@ impl Group {
         // Locks are checked when the entry is applied. A step that meets one is handed back, and proposed again once it is
         // released.
         let mut waiting = None;
+        let mut turn = None;
         loop {
             if let Step::Txn(_, step) = &step {
                 self.inner.lock_waits.yield_to_expiry(step).await;
             }
 
             let timestamp = if step.needs_time() { Some(Box::pin(self.inner.lease_time.timestamp()).await?) } else { None };
-            let holder = match self.shared().proposer.step(step, after, timestamp, queue_timeout).await {
+            let holder = match self.shared().proposer.step(step, weight, after, timestamp, queue_timeout).await {
                 Ok((StepReply::Locked(holder), Some(returned))) => {
                     step = *returned;
                     holder
@@ -136,7 +142,7 @@ impl Group {
                 Step::Ends(..) | Step::Pinned(_) => None,
             };
             let until = waiting.get_or_insert_with(|| (Instant::now() + wait.min(LOCK_WAIT_MAX), claim())).0;
-            let released = Box::pin(self.inner.lock_waits.wait(until, |locks| locks.get(&holder).is_none()));
+            let released = Box::pin(self.inner.lock_waits.wait_for_turn(&step, holder, &mut turn, until));
             if Instant::now() >= until || blocked(Some(Blocker::Txn(holder)), released).await.is_err() {
                 return Ok(StepReply::Locked(holder));
             }

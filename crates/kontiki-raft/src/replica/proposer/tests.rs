@@ -75,7 +75,7 @@ async fn what_is_newer_than_the_cluster_level_is_refused_before_it_waits() {
     let proposer = Proposer { partition: PartitionId(2), sender, load, in_flight, hurry: Arc::default(), level };
     let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![] };
     let refused = [
-        proposer.step(Step::Write(write), Version::ZERO, None, None).await.map(drop).expect_err("too new"),
+        proposer.step(Step::Write(write), Weight::default(), Version::ZERO, None, None).await.map(drop).expect_err("too new"),
         proposer.command(Command::OpenSession { stamp_ms: 1 }, None).await.map(drop).expect_err("too new"),
     ];
     for refused in refused {
