@@ -1,15 +1,19 @@
 """The parts that need no node: parsers, request ids, and which error a series of failed attempts amounts to."""
 
+import asyncio
+import math
 import pickle
 import random
 
 import pytest
 
 import kontiki_kv as kv
+from kontiki_kv._clock import monotonic
 from kontiki_kv._connection import Retries, backoff, parse_endpoints
 from kontiki_kv._errors import Failure, from_status
+from kontiki_kv._places import PLACES, Places
 from kontiki_kv._proto import error_pb2, kv_pb2
-from kontiki_kv._session import _Session
+from kontiki_kv._session import _reply_bytes, _Session
 
 
 def failure(detail):
@@ -92,11 +96,36 @@ def test_time_needed_grows_with_the_wait_and_the_size_up_to_half_of_the_timeout(
 def test_session_acknowledges_only_finished_writes_and_keeps_to_its_window():
     session = _Session(kv_pb2.OpenSessionResponse(limits={"replies_max": 3, "idle_ms_max": 3_600_000}))
     request_id = kv_pb2.RequestId()
-    assert [session.begin(request_id) for _ in range(4)] == [1, 2, 3, 0]
-    session.in_flight.remove(2)
-    assert session.begin(request_id) == 0
-    session.in_flight.remove(1)
-    assert (session.begin(request_id), request_id.acknowledged_below) == (4, 3)
+    assert [session.begin(request_id, 64) for _ in range(4)] == [1, 2, 3, 0]
+    session.in_flight.pop(2)
+    assert session.begin(request_id, 64) == 0
+    session.in_flight.pop(1)
+    assert (session.begin(request_id, 64), request_id.acknowledged_below) == (4, 3)
+
+
+def test_session_is_full_before_its_partition_would_forget_a_reply():
+    session = _Session(kv_pb2.OpenSessionResponse(limits={"replies_max": 1024, "idle_ms_max": 3_600_000}))
+    reply_bytes = _reply_bytes(kv_pb2.WriteRequest(ops=[{"add": {"key": b"views"}}] * 20))
+    assert reply_bytes == 64 + 20 * 16
+    begun = sum(bool(session.begin(kv_pb2.RequestId(), reply_bytes)) for _ in range(1024))
+    assert 64 << 10 < begun * reply_bytes < 128 << 10
+    session.in_flight.pop(1)
+    assert session.begin(kv_pb2.RequestId(), reply_bytes) == begun + 1
+
+
+def test_a_burst_of_reads_keeps_to_its_places_unless_they_are_stuck():
+    async def burst() -> None:
+        places = Places()
+        assert all([await places.take(math.inf) for _ in range(PLACES)])
+        assert not await places.take(monotonic())
+
+        first, second = (asyncio.create_task(places.take(math.inf)) for _ in range(2))
+        await asyncio.sleep(0)
+        places.free()
+        assert await first
+        assert await second, "no place is freed, so more are added"
+
+    asyncio.run(burst())
 
 
 def test_endpoints_are_normalized_or_rejected():

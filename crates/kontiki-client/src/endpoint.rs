@@ -360,6 +360,12 @@ pub trait Endpoint: Send + Sync + 'static {
         None
     }
 
+    /// Asks the connection to the node for a sign of life, which is not a call. Returns for how long none has come.
+    #[doc(hidden)]
+    fn ask_for_sign_of_life(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Returns whether the node is worth calling now. While the circuit breaker of a remote node is open, the router
     /// prefers other nodes.
     fn is_reachable(&self) -> bool {

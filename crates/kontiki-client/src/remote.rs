@@ -20,6 +20,7 @@ mod namespace;
 mod observe;
 mod partitioning;
 mod pipeline;
+mod separate_reads;
 mod silence;
 mod unusable;
 mod watch;
@@ -54,7 +55,8 @@ use tower::service_fn;
 
 use self::breaker::{Breaker, Outcome};
 use self::large_reads::LargeReads;
-use self::pipeline::{CallContext, CallStream, Pipeline, SMALL_BYTES_MAX, Submitted};
+use self::pipeline::{CallContext, CallStream, Pipeline, SMALL_BYTES_MAX, Submitted, partition_of};
+use self::separate_reads::SeparateReads;
 use self::silence::Silence;
 pub(crate) use self::unusable::Unusable;
 use self::wrong_server::Greeting;
@@ -128,6 +130,7 @@ struct Node {
     /// Large requests have a stream of their own, so that they do not delay the small ones.
     bulk_pipeline: Pipeline,
     large_reads: LargeReads,
+    separate_reads: SeparateReads,
     watches: Mutex<Weak<watch::WatchStream>>,
     breaker: Mutex<Breaker>,
     last: LastCall,
@@ -191,6 +194,7 @@ impl Node {
             pipeline: Pipeline::default(),
             bulk_pipeline: Pipeline::default(),
             large_reads: LargeReads::default(),
+            separate_reads: SeparateReads::default(),
             watches: Mutex::default(),
             breaker: Mutex::new(breaker),
             last: LastCall::default(),
@@ -315,20 +319,28 @@ impl Remote {
     async fn ask(&self, question: Question, timeout: Duration, applies: bool) -> Result<Answered, CallError> {
         // Pinned here, so that the enclosing future stores this future only once.
         let call = pin!(async {
-            let since = Instant::now();
-            let until = self.deadline.unwrap_or_else(|| since + timeout);
+            let until = self.deadline.unwrap_or_else(|| Instant::now() + timeout);
             let mut question = question;
-            // A call that asks for an explanation (timing reports) must be unary. The explanation arrives in gRPC metadata, which
-            // a call on the stream does not have.
-            if !kontiki_observe::is_explaining() {
-                let context = CallContext { on_behalf: self.on_behalf.clone(), traceparent: kontiki_observe::traceparent() };
-                let bytes = question.encoded_len() + context.size_bytes();
-                if let Some(call_stream) = self.call_stream(bytes) {
-                    match call_stream.submit(question, context, bytes, since, (timeout, until)).await {
-                        Submitted::Sent(result) => return result,
-                        Submitted::Unsent(kept) => question = kept,
+            let mut place = None;
+            loop {
+                // A call that asks for an explanation (timing reports) must be unary. The explanation arrives in gRPC metadata,
+                // which a call on the stream does not have.
+                if !kontiki_observe::is_explaining() {
+                    let context = CallContext { on_behalf: self.on_behalf.clone(), traceparent: kontiki_observe::traceparent() };
+                    let bytes = question.encoded_len() + context.size_bytes();
+                    if let Some(call_stream) = self.call_stream(bytes) {
+                        match call_stream.submit(question, context, bytes, (timeout, until), || place = None).await {
+                            Submitted::Sent(result) => return result,
+                            Submitted::Unsent(kept) => question = kept,
+                        }
                     }
                 }
+
+                // Sessions limit the writes. A read waits for a place, and the stream may take it by then.
+                if applies || place.is_some() {
+                    break;
+                }
+                place = Some(Box::pin(self.node.separate_reads.take(partition_of(&question))).await);
             }
             // Boxed, to keep the futures of the many calls that use the stream small.
             Box::pin(self.ask_unary(question, timeout.min(until.saturating_duration_since(Instant::now())))).await

@@ -322,19 +322,22 @@ impl Router {
             time = time.saturating_mul(call.escalation_at(target.node)).min(call.left()).min(call.attempt_max);
         }
 
-        // Send the request. Where this node sees the partition's elections, it need not wait for a deposed leader to time out.
+        // Send the request. An attempt at another node need not wait for a deposed leader to time out.
         call.attempts += 1;
         let answer = call.traced(self, target.partition, target.node, send(time));
-        let result = if aim == Aim::Leader && self.sees_elections(target) {
-            let attempt = limited(call, target.endpoint.as_ref(), time, answer, applies);
-            let result = Box::pin(self.unless_deposed(target, since, attempt)).await;
-            call.may_be_applied |= applies && result.is_err();
-            result.flatten()
-        } else if target.is_relayed {
-            Box::pin(self.supervised(target, limited(call, target.endpoint.as_ref(), time, answer, applies))).await
-        } else {
-            limited(call, target.endpoint.as_ref(), time, answer, applies).await
+        let follows_elections = aim != Aim::Any && self.peers.local() != Some(target.node);
+        let result = match (follows_elections, target.is_relayed) {
+            (true, false) => self.await_leader(call, target, since, time, answer, applies).await,
+            (true, true) => {
+                Box::pin(self.supervised(target, self.await_leader(call, target, since, time, answer, applies))).await
+            }
+            (false, false) => Ok(limited(call, target.endpoint.as_ref(), time, answer, applies).await),
+            (false, true) => {
+                Ok(Box::pin(self.supervised(target, limited(call, target.endpoint.as_ref(), time, answer, applies))).await)
+            }
         };
+        call.may_be_applied |= applies && result.is_err();
+        let result = result.flatten();
 
         match result {
             Ok(answer) => {

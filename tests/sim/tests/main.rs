@@ -2,6 +2,7 @@
 
 mod applications;
 mod budgets;
+mod bursts;
 mod deployments;
 mod distance;
 mod focused;
@@ -18,6 +19,7 @@ mod replica_checks;
 mod round_trips;
 mod schedules;
 mod seeds;
+mod silent_leader;
 mod situations;
 mod slow_calls;
 mod spans;

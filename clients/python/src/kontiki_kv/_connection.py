@@ -19,8 +19,9 @@ from ._channels import Channels, Method, R
 from ._clock import Timeout, monotonic
 from ._credentials import read_credentials
 from ._outside import note_call
+from ._places import Places
 from ._proto import cluster_pb2, kv_pb2, lease_pb2, namespace_pb2, watch_pb2
-from ._runtime import CallCancelledError, Metadata, Runtime, Signal
+from ._runtime import CallCancelledError, Metadata, Runtime, Signal, Tasks
 from ._values import Tls
 
 ATTEMPT_TIMEOUT = 2.0
@@ -47,6 +48,7 @@ SCAN = Method("Kv/Scan", kv_pb2.ScanResponse, streams=True)
 VALIDATE = Method("Kv/Validate", kv_pb2.ValidateResponse)
 WATCH = Method("Watch/Stream", watch_pb2.WatchResponse, streams=True)
 WRITE = Method("Kv/Write", kv_pb2.WriteResponse)
+_READS = (BATCH_GET, GET, SCAN)
 
 
 def backoff(failures: int) -> float:
@@ -133,6 +135,7 @@ class Process:
     mutex: threading.Lock
     running: dict[str, Signal] = field(default_factory=dict)
     on_close: set[Signal] = field(default_factory=set)
+    reads: Places = field(default_factory=Places)
 
 
 # The finalizers of a parent's channels could hang in the child, so they stay referenced.
@@ -189,9 +192,15 @@ class Connection:
         allowance = len(payload) >> 18  # Large writes take longer to replicate.
         timeout = (attempt_timeout or ATTEMPT_TIMEOUT) + allowance
         process, trials, is_trial = self.process, 0, False
-        while (started := monotonic()) < deadline:
+        places = process.reads if isinstance(process.runtime, Tasks) and method in _READS else None
+        while monotonic() < deadline and (places is None or await places.take(deadline)):
+            started, node = monotonic(), node if retries else self.node
             until = min(started + (TRIAL_TIMEOUT if is_trial else timeout), deadline)
-            outcome = await process.runtime.in_worker(partial(self._attempt, process, node, method, payload, until, is_trial))
+            try:
+                outcome = await process.runtime.in_worker(partial(self._attempt, process, node, method, payload, until, is_trial))
+            finally:
+                if places:
+                    places.free()
             note_call(self)
             if not isinstance(outcome, errors.Failure):
                 if retries:

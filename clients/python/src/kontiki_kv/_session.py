@@ -10,6 +10,29 @@ from ._errors import AmbiguousError, FutureVersionError, KontikiError, SessionEx
 from ._outside import RUNNING
 from ._proto import kv_pb2
 
+# A partition remembers 256 KiB of replies for each session. A write may begin while those ahead of it leave room for the largest.
+_WINDOW_BYTES = 127 << 10
+# How much longer than the bounds of a range a key in it is taken to be.
+_KEY_SUFFIX_BYTES = 128
+
+
+def _reply_bytes(request: kv_pb2.WriteRequest) -> int:
+    """Returns the size of the largest reply to a write: the results of its operations, or the key that made it fail."""
+    results = key = 0
+    for op in (*request.ops, *request.else_branch.ops):
+        kind = op.WhichOneof("op")
+        if kind in ("put", "delete"):
+            results += 2
+        elif kind in ("delete_range", "delete_prefix"):
+            results += 16 + op.ByteSize() + _KEY_SUFFIX_BYTES  # A paged delete also returns the key at which to resume.
+        else:
+            results += 16 if kind == "add" else 2
+            keys = (op.add.key, op.put_keeping_ttl.key, op.put_for.life.lease.at, op.append.life.lease.at)
+            key = max(key, *map(len, keys))
+    for condition in request.conditions:
+        key = max(key, len(condition.key) + (_KEY_SUFFIX_BYTES if condition.HasField("unchanged") else 0))
+    return 64 + max(results, 4 + key)  # A stored key begins with its namespace.
+
 
 class _Session:
     def __init__(self, opened: kv_pb2.OpenSessionResponse) -> None:
@@ -19,20 +42,23 @@ class _Session:
         self._pid = os.getpid()
         self._mutex = threading.Lock()
         self._next = self._oldest = 1
-        self.in_flight: set[int] = set()
+        self._total_bytes = 0
+        self.in_flight: dict[int, int] = {}
+        """The unfinished writes, each with the size of the replies to all earlier ones."""
 
-    def begin(self, request_id: kv_pb2.RequestId) -> int:
+    def begin(self, request_id: kv_pb2.RequestId, reply_bytes: int) -> int:
         """Fills in a request id. Returns its sequence number, or 0 if the session is inherited, too old or full."""
         if self._pid != os.getpid():
             return 0  # A child's write could be mistaken for a retry of its parent's.
         with self._mutex:
             sequence, oldest = self._next, self._oldest
-            while oldest < sequence and oldest not in self.in_flight:
+            total = self._total_bytes
+            while (before := self.in_flight.get(oldest, total)) == total and oldest < sequence:
                 oldest += 1
-            if sequence - oldest >= self._window or monotonic() > self.usable_until:
+            if sequence - oldest >= self._window or total - before >= _WINDOW_BYTES or monotonic() > self.usable_until:
                 return 0
-            self._next, self._oldest = sequence + 1, oldest
-            self.in_flight.add(sequence)
+            self._next, self._oldest, self._total_bytes = sequence + 1, oldest, total + reply_bytes
+            self.in_flight[sequence] = total
         request_id.session.CopyFrom(self._id)
         request_id.sequence, request_id.acknowledged_below = sequence, oldest
         return sequence
@@ -93,9 +119,10 @@ class Writer:
             outside.check_write(self, request)
         request.after_version = connection.highest_seen
         followers = self._followers() if self._followed else []
+        reply_bytes = _reply_bytes(request)
         while True:
             session = self._session
-            if session is None or not (sequence := session.begin(request.request_id)):
+            if session is None or not (sequence := session.begin(request.request_id, reply_bytes)):
                 await self._replace(session, request, deadline)
                 continue
             # If an attempt may have been applied, `call` raises `AmbiguousError` instead of the two errors below.
@@ -124,7 +151,7 @@ class Writer:
                         outside.note_unsettled_write(self, request)
                 raise
             finally:
-                session.in_flight.discard(sequence)
+                session.in_flight.pop(sequence, None)
 
     async def _replace(self, old: _Session | None, write: kv_pb2.WriteRequest, deadline: float) -> None:
         async def open_session() -> None:

@@ -16,6 +16,10 @@ pub struct Activity {
     sends_reports: AtomicBool,
     /// A nonzero value overrides the monitor's ping timeout.
     timeout_ms: AtomicU64,
+    /// Whether the monitor is to ask the peer for a sign of life at its next tick.
+    asks: AtomicBool,
+    /// The value of `reads` when a sign of life was first asked for, and the time.
+    asked: Mutex<Option<(u64, Instant)>>,
 }
 
 impl Activity {
@@ -45,6 +49,19 @@ impl Activity {
     /// The number of reads from the connection that have returned data.
     pub(crate) fn reads(&self) -> u64 {
         self.reads.load(Relaxed)
+    }
+
+    /// Asks the peer for a sign of life, and returns for how long such requests have gone without one. Any byte is an answer.
+    pub(crate) fn ask_for_sign_of_life(&self) -> Duration {
+        self.asks.store(true, Relaxed);
+        let reads = self.reads();
+        let mut asked = self.asked.lock();
+        asked.take_if(|(reads_then, _)| *reads_then != reads);
+        asked.get_or_insert_with(|| (reads, Instant::now())).1.elapsed()
+    }
+
+    pub(super) fn take_ask(&self) -> bool {
+        self.asks.swap(false, Relaxed)
     }
 
     pub(super) fn timeout(&self) -> Option<Duration> {

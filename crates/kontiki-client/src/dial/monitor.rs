@@ -17,6 +17,9 @@
 //! A node uses a long timeout for clients, because a silent client may merely be paused. If the client is running but its packets
 //! do not reach the node, the node's `NOT_RECEIVING` reports tell it to reconnect.
 //!
+//! A client whose call takes long reports `ASKING`, and the peer replies with `ALIVE` at once. That tells a silent node from a busy
+//! one sooner than pings do.
+//!
 //! Reports are empty HTTP/2 extension frames, which peers ignore if they do not support them (RFC 9113, section 5.5). Time is
 //! measured by counting this process's timer ticks, so a pause of this process is not mistaken for a silent peer.
 
@@ -55,6 +58,8 @@ const REPORT: u8 = 0xf4;
 const RECEIVING: u8 = 0x1;
 const NOT_RECEIVING: u8 = 0x2;
 const CONGESTED: u8 = 0x4;
+const ASKING: u8 = 0x8;
+const ALIVE: u8 = 0x10;
 
 /// The keepalive settings of one end of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -180,7 +185,12 @@ impl Monitored {
         self.activity.note_read();
         self.tick.read_bytes += bytes.len();
         self.incoming.advance(bytes, |kind, flags| match kind {
-            REPORT => self.tick.reported |= flags,
+            REPORT => {
+                self.tick.reported |= flags;
+                if flags & ASKING != 0 {
+                    self.due_flags |= ALIVE;
+                }
+            }
             PING => {
                 // A ping shows that the peer is receiving data: the peer sends a new ping only after its last ping was answered.
                 self.unheard_for = Duration::ZERO;
@@ -232,6 +242,8 @@ impl Monitored {
             let flag = |holds: bool, flag: u8| if holds { flag } else { 0 };
             self.due_flags = flag(is_receiving, RECEIVING)
                 | flag(is_silent, NOT_RECEIVING)
+                | flag(self.activity.take_ask(), ASKING)
+                | (self.due_flags & ALIVE)
                 | flag(finds_congestion || self.due_flags & CONGESTED != 0, CONGESTED);
         }
         self.check_alive(grace)

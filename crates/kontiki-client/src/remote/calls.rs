@@ -122,7 +122,9 @@ impl Endpoint for Remote {
         let this = self.clone();
         Box::pin(async move {
             let answered = match read {
-                Read::Get { keys } => this.ask_for_rows(|| this.get_question(route, &level, &keys), timeout).await?,
+                Read::Get { keys } => {
+                    this.ask_for_rows(route.partition, || this.get_question(route, &level, &keys), timeout).await?
+                }
                 Read::Clock => {
                     this.ask(Question::Clock(convert::clock_request(route, &level, Version::ZERO)), timeout, false).await?
                 }
@@ -419,6 +421,10 @@ impl Endpoint for Remote {
 
     fn last_transfer(&self) -> Option<Instant> {
         self.node.silence.activity.last_transfer()
+    }
+
+    fn ask_for_sign_of_life(&self) -> Duration {
+        self.node.silence.activity.ask_for_sign_of_life()
     }
 
     fn is_reachable(&self) -> bool {

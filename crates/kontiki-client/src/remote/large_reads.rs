@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
-use kontiki_types::{CallError, Reject};
+use kontiki_types::{CallError, PartitionId, Reject};
 
 use super::Remote;
 use super::pipeline::SMALL_BYTES_MAX;
@@ -49,16 +49,27 @@ impl Remote {
     /// Sends the get or batch get that `question` builds.
     pub(super) async fn ask_for_rows(
         &self,
+        partition: PartitionId,
         question: impl Fn() -> Result<Question, Reject>,
         timeout: Duration,
     ) -> Result<Answered, CallError> {
         let large_reads = &self.node.large_reads;
-        if !large_reads.expects_one() {
-            match self.ask(question()?, timeout, false).await {
-                Err(error) if is_too_large_for_stream(&error) => large_reads.note_large(),
-                answered => return answered,
+        let mut is_large = false;
+        let _place = loop {
+            if !large_reads.expects_one() {
+                match self.ask(question()?, timeout, false).await {
+                    Err(error) if is_too_large_for_stream(&error) => large_reads.note_large(),
+                    answered => return answered,
+                }
+                is_large = true;
             }
-        }
+
+            // The gets ahead of this one may show that the responses are small again.
+            let place = Box::pin(self.node.separate_reads.take(partition)).await;
+            if is_large || large_reads.expects_one() {
+                break place;
+            }
+        };
 
         // Boxed, to keep the futures of the many gets that use the stream small.
         let answered = Box::pin(self.call(timeout, false, self.ask_unary(question()?, timeout))).await?;

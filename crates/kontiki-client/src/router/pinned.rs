@@ -3,7 +3,7 @@
 use kontiki_types::pinned::{self, Answer, Change, Freshness, PinnedStep, Query};
 use kontiki_types::{CallError, KeyRange, NamespaceId, PartitionMap, limits};
 
-use super::session::Ticket;
+use super::session::{REPLY_BYTES_MIN, Ticket};
 use super::{Aim, Call, Failure, Location, Next, Router};
 use crate::endpoint::Endpoint;
 
@@ -54,7 +54,7 @@ impl Router {
                 self.target(&mut call, Aim::Leader, |map| place(map, namespace)).await.map_err(Failure::into_call)?;
             if ticket.is_none() {
                 let time = self.attempt_time(&call)?;
-                match Box::pin(self.ticket(&mut call, &target, namespace, time)).await {
+                match Box::pin(self.ticket(&mut call, &target, namespace, REPLY_BYTES_MIN, time)).await {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
                         Box::pin(self.after(&mut call, &target, error, false)).await?;

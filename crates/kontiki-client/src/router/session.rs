@@ -10,9 +10,9 @@
 //!
 //! **Invariant:** each sequence number is assigned once, and always identifies the same write.
 //!
-//! **Invariant:** the span from the oldest outstanding sequence number to the newest is at most `limits::SESSION_REPLIES_MAX`. A
-//! session at that limit is full. A partition caches that many replies for each session, so it never evicts a reply that a caller
-//! is still waiting for.
+//! **Invariant:** the span from the oldest outstanding sequence number to the newest is at most `limits::SESSION_REPLIES_MAX`, and
+//! its replies take at most `limits::SESSION_BYTES_MAX`. A session at either limit is full. A partition caches that much for each
+//! session, so it never evicts a reply that a caller is still waiting for.
 //!
 //! Each namespace has a separate session with a partition. A write that is throttled by its namespace's quota keeps its sequence
 //! number, so in a shared session it would block the writes of other namespaces.
@@ -21,9 +21,10 @@
 //! A caller that only stops polling keeps its number, and the session fills up. The client then opens another session for new
 //! writes, and the paused write can still finish in the old one.
 
+mod reply_size;
 mod wait_queue;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -34,6 +35,8 @@ use kontiki_types::{CallError, NamespaceId, PartitionId, RequestId, SessionId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use self::reply_size::WINDOW_BYTES;
+pub(super) use self::reply_size::{REPLY_BYTES_MIN, reply_bytes};
 use self::wait_queue::{Place, RESERVED_FOR, WaitQueue};
 use super::takeover::TAKE_OVER_AFTER;
 
@@ -45,42 +48,58 @@ const FULL_FOR_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct Sequences {
     next: u64,
-    outstanding: BTreeSet<u64>,
+    /// The unfinished writes, each with the value of `total_bytes` before it began.
+    outstanding: BTreeMap<u64, u64>,
     span_max: u64,
+    /// The size of the replies to all writes so far.
+    total_bytes: u64,
+    /// The size of the reply to the latest write, which serves as the estimate for the next ones.
+    last_bytes: u64,
     /// The time at which the session ran out of free sequence numbers, if it is still full.
     full_since: Option<Instant>,
 }
 
 impl Sequences {
     fn new(span_max: u64) -> Self {
-        Self { next: 1, outstanding: BTreeSet::new(), span_max, full_since: None }
+        Self { next: 1, outstanding: BTreeMap::new(), span_max, total_bytes: 0, last_bytes: REPLY_BYTES_MIN, full_since: None }
     }
 
     /// Returns the lowest sequence number whose write has not finished, or the next number if all have.
     fn floor(&self) -> u64 {
-        self.outstanding.first().copied().unwrap_or(self.next)
+        self.outstanding.first_key_value().map_or(self.next, |(sequence, _)| *sequence)
     }
 
+    /// Returns about how many writes may begin. If that is not zero, one may, whatever the size of its reply.
     fn free(&self) -> u64 {
-        self.span_max - (self.next - self.floor())
+        let (floor, bytes_before) = self.outstanding.first_key_value().unwrap_or((&self.next, &self.total_bytes));
+        let free_bytes = WINDOW_BYTES.saturating_sub(self.total_bytes - bytes_before);
+        (self.span_max - (self.next - floor)).min(free_bytes.div_ceil(self.last_bytes))
     }
 
-    fn begin(&mut self) -> Option<u64> {
-        match self.free() {
-            0 => return None,
-            1 => self.full_since = Some(Instant::now()),
-            _ => {}
+    /// Returns about how many writes fit into the session at a time.
+    fn capacity(&self) -> u64 {
+        self.span_max.min(WINDOW_BYTES.div_ceil(self.last_bytes))
+    }
+
+    fn begin(&mut self, reply_bytes: u64) -> Option<u64> {
+        if self.free() == 0 {
+            return None;
         }
 
         let sequence = self.next;
         self.next += 1;
-        self.outstanding.insert(sequence);
+        self.outstanding.insert(sequence, self.total_bytes);
+        self.total_bytes += reply_bytes;
+        self.last_bytes = reply_bytes;
+        if self.free() == 0 {
+            self.full_since = Some(Instant::now());
+        }
         Some(sequence)
     }
 
     /// Returns whether the session appears to be blocked by writes whose callers have stopped polling.
     fn is_blocked(&self) -> bool {
-        let is_mostly_finished = self.outstanding.len() as u64 <= self.span_max / 2;
+        let is_mostly_finished = self.outstanding.len() as u64 <= (self.next - self.floor()) / 2;
         let wait_max = if is_mostly_finished { TAKE_OVER_AFTER } else { FULL_FOR_MAX };
         self.full_since.is_some_and(|since| since.elapsed() >= wait_max)
     }
@@ -176,9 +195,9 @@ impl State {
         }
     }
 
-    fn begin(&mut self, slot: &Arc<Slot>) -> Option<Ticket> {
+    fn begin(&mut self, slot: &Arc<Slot>, reply_bytes: u64) -> Option<Ticket> {
         let session = self.current.as_mut()?;
-        let sequence = session.sequences.begin()?;
+        let sequence = session.sequences.begin(reply_bytes)?;
         Some(Ticket { slot: Arc::clone(slot), session: session.id, sequence, spans_waited: 0 })
     }
 
@@ -197,15 +216,16 @@ impl State {
 struct Waiter {
     slot: Arc<Slot>,
     place: Place,
+    reply_bytes: u64,
     attempts_before: u64,
     /// When this caller began to open a session.
     opening_since: Option<Instant>,
 }
 
 impl Waiter {
-    fn join(slot: Arc<Slot>) -> Self {
+    fn join(slot: Arc<Slot>, reply_bytes: u64) -> Self {
         let (place, attempts_before) = slot.change(|state| (state.queue.join(), state.attempts));
-        Self { slot, place, attempts_before, opening_since: None }
+        Self { slot, place, reply_bytes, attempts_before, opening_since: None }
     }
 
     /// Returns a ticket, or `None` if this caller is to open the session.
@@ -217,12 +237,12 @@ impl Waiter {
                 return Poll::Pending;
             }
 
-            let Some(mut ticket) = state.begin(&self.slot) else {
+            let Some(mut ticket) = state.begin(&self.slot, self.reply_bytes) else {
                 self.opening_since = Some(Instant::now());
                 state.opening_since = self.opening_since;
                 return Poll::Ready(None);
             };
-            let spans = (state.attempts - self.attempts_before) / SESSION_REPLIES_MAX as u64;
+            let spans = (state.attempts - self.attempts_before) / state.sequences_of(ticket.session).capacity();
             ticket.spans_waited = spans.try_into().unwrap_or(u32::MAX);
             Poll::Ready(Some(ticket))
         })
@@ -233,7 +253,7 @@ impl Waiter {
         self.slot.change(|state| {
             state.retire_if(|_| true);
             state.current = Some(Session { id, sequences: Sequences::new(SESSION_REPLIES_MAX as u64) });
-            state.begin(&self.slot).expect("invariant: a new session has free numbers")
+            state.begin(&self.slot, self.reply_bytes).expect("invariant: a new session has free numbers")
         })
     }
 }
@@ -260,17 +280,17 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     /// Like [`Sessions::begin`], but returns `None` instead of opening a session or waiting.
-    pub(crate) fn try_begin(&self, place: SessionKey) -> Option<Ticket> {
+    pub(crate) fn try_begin(&self, place: SessionKey, reply_bytes: u64) -> Option<Ticket> {
         let slots = self.slots.lock();
         let slot = slots.get(&place)?;
         let mut state = slot.0.lock();
-        if state.queue.admits_newcomer(state.free()) { state.begin(slot) } else { None }
+        if state.queue.admits_newcomer(state.free()) { state.begin(slot, reply_bytes) } else { None }
     }
 
     /// Assigns a sequence number in the client's session for `place`, to callers in the order of their arrival. Opens the session
     /// with `open` if there is none, and waits while the session has no free number. This has no deadline, and fails only if
     /// `open` fails.
-    pub(crate) async fn begin<O>(&self, place: SessionKey, open: O) -> Result<Ticket, CallError>
+    pub(crate) async fn begin<O>(&self, place: SessionKey, reply_bytes: u64, open: O) -> Result<Ticket, CallError>
     where
         O: AsyncFnOnce() -> Result<SessionId, CallError>,
     {
@@ -280,7 +300,7 @@ impl Sessions {
         // left numbers unused.
         let has_unused = slot.0.lock().free() > 0;
         let mut look_after = if has_unused { RESERVED_FOR } else { TAKE_OVER_AFTER };
-        let mut waiter = Waiter::join(slot);
+        let mut waiter = Waiter::join(slot, reply_bytes);
         loop {
             match timeout(look_after, poll_fn(|cx| waiter.poll_turn(cx))).await {
                 Ok(Some(ticket)) => return Ok(ticket),

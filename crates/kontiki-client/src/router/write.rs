@@ -14,8 +14,8 @@ use kontiki_types::{
 use tokio::time::{Instant, timeout_at};
 
 use super::gateway::HEAD_START;
-use super::session::Ticket;
-use super::{Aim, Call, Failure, Location, Next, Router, Target, limited};
+use super::session::{Ticket, reply_bytes};
+use super::{Aim, Call, Failure, Location, Next, Router, Target};
 use crate::endpoint::Answer;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 
@@ -83,11 +83,11 @@ impl Router {
             // Take a sequence number, and keep it across attempts, so that the partition recognises a retry. Usually a session is
             // open and has room, and there is no need to wait.
             if request.is_none() && ticket.is_none() {
-                ticket = self.sessions.try_begin((target.partition, namespace));
+                ticket = self.sessions.try_begin((target.partition, namespace), reply_bytes(txn));
             }
             if request.is_none() && ticket.is_none() {
                 let time = self.attempt_time(call)?;
-                match Box::pin(self.ticket(call, &target, namespace, time)).await {
+                match Box::pin(self.ticket(call, &target, namespace, reply_bytes(txn), time)).await {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
                         // Only opening the session failed. The write itself was not sent.
@@ -143,9 +143,10 @@ impl Router {
         call: &mut Call,
         target: &Target,
         namespace: NamespaceId,
+        reply_bytes: u64,
         time: Duration,
     ) -> Result<Ticket, CallError> {
-        if let Some(ticket) = self.sessions.try_begin((target.partition, namespace)) {
+        if let Some(ticket) = self.sessions.try_begin((target.partition, namespace), reply_bytes) {
             return Ok(ticket);
         }
 
@@ -155,12 +156,13 @@ impl Router {
             if target.is_relayed && since.elapsed() >= HEAD_START {
                 return Err(CallError::unavailable(format!("no session could be opened at {}", target.node)));
             }
-            limited(call, target.endpoint.as_ref(), time, target.endpoint.open_session(target.route, time), false).await
+            let opened = target.endpoint.open_session(target.route, time);
+            self.await_leader(call, target, Instant::now(), time, opened, false).await.flatten()
         };
 
         // Memory is most of what a waiting caller costs, and a future that is passed by value takes its room twice or more.
         let begun = {
-            let begin = pin!(self.sessions.begin((target.partition, namespace), open));
+            let begin = pin!(self.sessions.begin((target.partition, namespace), reply_bytes, open));
             let begin = pin!(self.unless_deposed(target, since, begin));
             timeout_at(call.deadline, self.supervised(target, begin)).await
         };
@@ -183,8 +185,7 @@ impl Router {
                 ticket
             }
             Err(_) => Err(CallError::unavailable(format!(
-                "all {} requests that one session may have open at {} are waiting",
-                limits::SESSION_REPLIES_MAX,
+                "all requests that one session may have open at {} are waiting",
                 target.partition
             ))),
         }

@@ -201,6 +201,7 @@ impl Endpoint for Faulty {
         fn cluster_level() -> Option<Level>;
         fn contact() -> Contact;
         fn last_transfer() -> Option<Instant>;
+        fn ask_for_sign_of_life() -> Duration;
         fn is_reachable() -> bool;
     }
 }

@@ -10,8 +10,12 @@ use super::*;
 
 const BYTES: usize = 100;
 
+/// The calls from this name on go to another partition.
+const ELSEWHERE: u64 = 5000;
+
 fn question(name: u64) -> Question {
-    Question::Get(v1::GetRequest { key: name.to_string().into(), ..Default::default() })
+    let route = Some(v1::Route { partition_id: 2 + name / ELSEWHERE, ..Default::default() });
+    Question::Get(v1::GetRequest { key: name.to_string().into(), route, ..Default::default() })
 }
 
 fn name_of(question: Option<&Question>) -> u64 {
@@ -31,7 +35,7 @@ fn call(call_stream: &Arc<CallStream>, name: u64, bytes: usize) -> BoxFuture<'st
     let since = Instant::now();
     async move {
         call_stream
-            .submit(question(name), CallContext::default(), bytes, since, (Duration::MAX, since + Duration::from_secs(1)))
+            .submit(question(name), CallContext::default(), bytes, (Duration::MAX, since + Duration::from_secs(1)), || ())
             .await
     }
     .boxed()
@@ -106,13 +110,31 @@ async fn calls_that_never_end_do_not_hold_up_the_others_for_long() {
     let (call_stream, mut outgoing) = call_stream();
     let _slow: Vec<_> = (0..STREAM_CALLS_MAX as u64).map(|name| ask(&call_stream, name, BYTES)).collect();
     assert_eq!(sent(&mut outgoing).expect("they leave").len(), STREAM_CALLS_MAX);
-    let waits = ask(&call_stream, 5000, BYTES);
+    let waits = ask(&call_stream, ELSEWHERE, BYTES);
+    let _alike = ask(&call_stream, 2000, BYTES);
     tokio::time::advance(STUCK_AFTER / 2).await;
     let waits_too = ask(&call_stream, 5001, BYTES);
     tokio::time::advance(STUCK_AFTER / 2).await;
     for call in [call(&call_stream, 5002, BYTES), waits, waits_too] {
         assert!(matches!(call.await, Submitted::Unsent(_)));
     }
+
+    call_stream.dispatch(vec![answer(1)]);
+    assert_eq!(sent(&mut outgoing), Some(vec![2000]), "it would have been no faster elsewhere");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_stays_on_a_stream_that_moves() {
+    let (call_stream, mut outgoing) = call_stream();
+    let window = STREAM_CALLS_MAX as u64;
+    let mut calls: Vec<_> = (0..4 * window).map(|name| ask(&call_stream, name, BYTES)).collect();
+    for round in 0..4 {
+        assert_eq!(sent(&mut outgoing).expect("they leave").len(), STREAM_CALLS_MAX);
+        tokio::time::advance(STUCK_AFTER / 2).await;
+        calls.push(ask(&call_stream, ELSEWHERE + round, BYTES));
+        call_stream.dispatch((1..=window).map(|id| answer(round * window + id)).collect());
+    }
+    assert_eq!(sent(&mut outgoing), Some((ELSEWHERE..ELSEWHERE + 4).collect()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 //! Tests how sequence numbers are assigned, and how callers wait for them.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Wake;
@@ -21,7 +22,7 @@ async fn callers_who_come_together_open_one_session() {
     let sessions = Sessions::default();
     let opened = std::sync::atomic::AtomicU64::new(0);
     let begin = || {
-        sessions.begin((P, NamespaceId::DEFAULT), async || {
+        sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || {
             tokio::task::yield_now().await;
             Ok(id(1 + opened.fetch_add(1, std::sync::atomic::Ordering::SeqCst)))
         })
@@ -35,17 +36,19 @@ async fn callers_who_come_together_open_one_session() {
 #[tokio::test]
 async fn an_opening_that_fails_is_told_and_the_next_caller_opens() {
     let sessions = Sessions::default();
-    let error =
-        sessions.begin((P, NamespaceId::DEFAULT), async || Err(CallError::unavailable("no"))).await.expect_err("not opened");
+    let error = sessions
+        .begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Err(CallError::unavailable("no")))
+        .await
+        .expect_err("not opened");
     assert!(error.to_string().contains("no"));
-    let ticket = sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(5))).await.expect("opened");
+    let ticket = sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(5))).await.expect("opened");
     assert_eq!(ticket.session(), id(5));
 }
 
 #[tokio::test]
 async fn acknowledged_below_is_the_oldest_that_is_still_waited_for() {
     let sessions = Sessions::default();
-    let begin = || sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(1)));
+    let begin = || sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(1)));
     let first = begin().await.expect("1");
     let second = begin().await.expect("2");
     assert_eq!(second.request_id().acknowledged_below, 1);
@@ -60,11 +63,16 @@ async fn a_full_session_makes_callers_wait_for_the_oldest() {
     let sessions = Arc::new(Sessions::default());
     let mut held = Vec::new();
     for _ in 0..SESSION_REPLIES_MAX {
-        held.push(sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(1))).await.expect("room"));
+        held.push(sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(1))).await.expect("room"));
     }
     let waiting = tokio::spawn({
         let sessions = Arc::clone(&sessions);
-        async move { sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(2))).await.map(|ticket| ticket.request_id().sequence) }
+        async move {
+            sessions
+                .begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(2)))
+                .await
+                .map(|ticket| ticket.request_id().sequence)
+        }
     });
     drop(held.pop());
     tokio::task::yield_now().await;
@@ -79,11 +87,13 @@ async fn a_retired_session_is_replaced_and_its_waiters_move_on() {
     let sessions = Arc::new(Sessions::default());
     let mut held = Vec::new();
     for _ in 0..SESSION_REPLIES_MAX {
-        held.push(sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(1))).await.expect("room"));
+        held.push(sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(1))).await.expect("room"));
     }
     let waiting = tokio::spawn({
         let sessions = Arc::clone(&sessions);
-        async move { sessions.begin((P, NamespaceId::DEFAULT), async || Ok(id(9))).await.map(|ticket| ticket.request_id()) }
+        async move {
+            sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(9))).await.map(|ticket| ticket.request_id())
+        }
     });
     tokio::task::yield_now().await;
     sessions.retire((P, NamespaceId::DEFAULT), id(7));
@@ -99,10 +109,10 @@ async fn writes_that_are_not_polled_keep_no_other_write_waiting() {
     let sessions = Sessions::default();
     let place = (P, NamespaceId::DEFAULT);
     let begin = async |opened| {
-        let begun = timeout(2 * FULL_FOR_MAX, sessions.begin(place, async || Ok(id(opened))));
+        let begun = timeout(2 * FULL_FOR_MAX, sessions.begin(place, REPLY_BYTES_MIN, async || Ok(id(opened))));
         begun.await.expect("in time").expect("a number")
     };
-    let mut opening = std::pin::pin!(sessions.begin(place, async || std::future::pending().await));
+    let mut opening = std::pin::pin!(sessions.begin(place, REPLY_BYTES_MIN, async || std::future::pending().await));
     assert!(futures::FutureExt::now_or_never(&mut opening).is_none());
     let paused = begin(1).await;
     for _ in 1..SESSION_REPLIES_MAX {
@@ -152,11 +162,11 @@ impl Caller<'_> {
 async fn crowd(sessions: &Sessions, count: usize) -> (Vec<Ticket>, Vec<Caller<'_>>) {
     let mut held = Vec::new();
     for _ in 0..SESSION_REPLIES_MAX {
-        held.push(sessions.begin(PLACE, async || Ok(id(1))).await.expect("room"));
+        held.push(sessions.begin(PLACE, REPLY_BYTES_MIN, async || Ok(id(1))).await.expect("room"));
     }
 
     let wait = |_| {
-        let begin = Box::pin(tokio::task::unconstrained(sessions.begin(PLACE, async || Ok(id(2)))));
+        let begin = Box::pin(tokio::task::unconstrained(sessions.begin(PLACE, REPLY_BYTES_MIN, async || Ok(id(2)))));
         let mut caller = Caller { begin, wake_ups: Arc::default() };
         assert!(caller.poll().is_none());
         caller
@@ -174,7 +184,7 @@ async fn each_caller_of_a_burst_is_woken_once_and_in_order() {
         assert_eq!(caller.wake_ups(), 0, "it cannot proceed yet");
         held.pop_front();
         assert_eq!(caller.wake_ups(), 1);
-        assert!(sessions.try_begin(PLACE).is_none(), "a newcomer does not overtake it");
+        assert!(sessions.try_begin(PLACE, REPLY_BYTES_MIN).is_none(), "a newcomer does not overtake it");
 
         let ticket = caller.poll().expect("its turn");
         assert_eq!(ticket.request_id().sequence, sequence);
@@ -213,7 +223,7 @@ async fn waiting_callers_that_are_not_polled_take_no_numbers() {
     drop(held);
 
     let since = Instant::now();
-    let ticket = sessions.begin(PLACE, async || Ok(id(2))).await.expect("a number");
+    let ticket = sessions.begin(PLACE, REPLY_BYTES_MIN, async || Ok(id(2))).await.expect("a number");
     assert!(since.elapsed() < 2 * RESERVED_FOR);
     assert_eq!((ticket.session(), ticket.request_id().sequence), (id(1), SESSION_REPLIES_MAX as u64 + 1));
     assert!(paused[0].poll().is_some(), "a paused caller keeps its place");
@@ -221,13 +231,32 @@ async fn waiting_callers_that_are_not_polled_take_no_numbers() {
 
 proptest! {
     #[test]
+    fn the_unacknowledged_replies_fit_into_the_session(steps in proptest::collection::vec((any::<u8>(), 0..=8192_u64), 1..300)) {
+        let mut sequences = Sequences::new(SESSION_REPLIES_MAX as u64);
+        let mut sizes = BTreeMap::new();
+        let mut open = Vec::new();
+        for (which, adds) in steps {
+            let bytes = REPLY_BYTES_MIN + 16 * adds;
+            if let Some(sequence) = sequences.begin(bytes) {
+                sizes.insert(sequence, bytes);
+                open.push(sequence);
+            } else {
+                prop_assert!(!open.is_empty(), "an idle session has room");
+                sequences.finish(open.swap_remove(usize::from(which) % open.len()));
+            }
+            let kept: u64 = sizes.range(sequences.floor()..).map(|(_, bytes)| bytes).sum();
+            prop_assert!(128 + kept <= kontiki_types::limits::SESSION_BYTES_MAX as u64);
+        }
+    }
+
+    #[test]
     fn numbers_are_never_given_twice_and_the_span_is_bounded(steps in proptest::collection::vec((any::<bool>(), any::<u8>()), 1..300)) {
         let mut sequences = Sequences::new(8);
         let mut given = BTreeSet::new();
         let mut open: Vec<u64> = Vec::new();
         for (begin, which) in steps {
             if begin {
-                if let Some(sequence) = sequences.begin() {
+                if let Some(sequence) = sequences.begin(REPLY_BYTES_MIN) {
                     prop_assert!(given.insert(sequence));
                     open.push(sequence);
                 } else {
