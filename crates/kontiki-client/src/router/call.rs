@@ -51,6 +51,8 @@ pub(crate) struct Call {
     pub(super) turns: Option<Arc<Turns>>,
     /// Whether a snapshot read goes to the leader at once if the local follower has not reached its version.
     pub(super) skips_lagging: bool,
+    /// Whether a cluster that has not reached the floor serves the call.
+    pub(super) works_below_floor: bool,
     /// Attempts made so far.
     pub(super) attempts: u32,
     pub(super) pauses: u32,
@@ -89,6 +91,7 @@ impl Call {
             trusts_followers: false,
             turns: None,
             skips_lagging: false,
+            works_below_floor: false,
             attempts: 0,
             pauses: 0,
             redirects: 0,
