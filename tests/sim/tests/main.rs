@@ -23,6 +23,7 @@ mod silent_leader;
 mod situations;
 mod slow_calls;
 mod spans;
+mod turns;
 mod watches;
 
 kontiki_testing::deterministic!();
