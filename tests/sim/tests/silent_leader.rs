@@ -12,7 +12,7 @@ const FOLLOWERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
 const RESUMES_WITHIN: Duration = Duration::from_millis(300);
 
 fn run<R: Future<Output = Outcome> + 'static>(test: fn(Cluster, Client) -> R) {
-    Cluster::builder().options(|options| options.balance = false).run(move |cluster| async move {
+    Cluster::builder().configure(|node| node.balance(false)).run(move |cluster| async move {
         let client = cluster.client().await?;
         client.transfer_leader(PartitionId(2), LEADER).await?;
         client.put("key", "value").await?;
