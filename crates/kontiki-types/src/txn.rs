@@ -12,13 +12,8 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-<<<<<<< HEAD
 pub use self::spans::{Spans, blind_writes};
-pub use self::turn::{TURNS_MAX, TurnRequest};
-=======
-pub use self::spans::Spans;
 pub use self::turn::{TURNS_MAX, TurnRequest, turn_keys};
->>>>>>> joint
 use crate::NamespaceId;
 use crate::lease::{EndStep, LeaseId};
 use crate::pinned::{Answer, PinnedStep, Refusal, Revision};
