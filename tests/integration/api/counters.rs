@@ -231,7 +231,7 @@ fn a_touch_replaces_the_expiry_and_revives_nothing() {
 
 #[test]
 fn a_cluster_below_level_18_refuses_a_touch() {
-    Cluster::builder().nodes(1).options(|options| options.level_max = Level::OLDEST).run(|cluster| async move {
+    Cluster::builder().nodes(1).configure(|node| node.level_max(Level::OLDEST)).run(|cluster| async move {
         refused(cluster.client().await?.touch("a", SECOND).await, ErrorKind::Unavailable, "*need cluster level 18*");
         Ok(())
     });

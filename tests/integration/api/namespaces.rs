@@ -39,7 +39,7 @@ fn delete(name: &str, now: bool) -> NamespaceChange {
 fn one_wrong_clock_does_not_shorten_the_time_to_undelete() {
     const TWO_DAYS_MS: i64 = 48 * 3_600_000;
     // Without rebalancing, the first node keeps leading the system partition.
-    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(PATIENCE);
         create(&client, "orders").await?.put("k", "kept").await?;
 

@@ -78,7 +78,7 @@ async fn round_trip(client: Client, key: &'static str) -> Result<Duration, Error
 
 /// Returns the figures of each place, with its mean call in round trips.
 fn run_without_faults<A: Application>(scale: u64) -> [(Figures, f64); 3] {
-    let builder = Cluster::builder().options(|options| options.balance = false).within(Duration::from_secs(900));
+    let builder = Cluster::builder().configure(|node| node.balance(false)).within(Duration::from_secs(900));
     builder.run(async move |cluster| {
         let deployment = install::<A>(&cluster, scale).await?;
         let client = cluster.client().await?;

@@ -36,7 +36,7 @@ struct Figures {
 }
 
 fn play(schedule: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
-    Cluster::builder().boundaries(["m"]).options(|options| options.balance = false).run(async move |cluster| {
+    Cluster::builder().boundaries(["m"]).configure(|node| node.balance(false)).run(async move |cluster| {
         let client = cluster.client().await?;
         client.transfer_leader(PartitionId(2), LEADER).await?;
         client.transfer_leader(PartitionId(3), NodeId(2)).await?;

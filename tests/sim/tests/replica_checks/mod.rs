@@ -28,7 +28,7 @@ enum Found {
 
 /// Returns a cluster with rebalancing disabled, so that the first node stays the leader.
 fn steady() -> Builder {
-    Cluster::builder().options(|options| options.balance = false)
+    Cluster::builder().configure(|node| node.balance(false))
 }
 
 /// Corrupts a record on the replicas at these positions, where 0 is the leader, and expects exactly those replicas to be
@@ -107,7 +107,7 @@ fn one_of_three_replicas_on_five_nodes_is_replaced() {
 
 #[test]
 fn two_of_five_replicas_that_agree_with_each_other_are_replaced() {
-    finds_and_repairs(Cluster::builder().nodes(5).options(|options| options.replicas = 5), &[0, 3], Found::OnRequest);
+    finds_and_repairs(Cluster::builder().nodes(5).configure(|node| node.replicas(5)), &[0, 3], Found::OnRequest);
 }
 
 #[test]
@@ -161,10 +161,7 @@ fn a_restart_of_all_nodes_compares_the_replicas_and_a_rolling_one_does_not() {
 fn a_requested_check_keeps_a_replica_that_differs_until_it_is_told_to_discard_it() {
     // The first node leads. At the lower level, the client finds a diverged replica without the leader.
     for (node, level) in [(N3, Level::NEWEST), (N1, Level::NEWEST), (N3, Level::OLDEST)] {
-        let builder = Cluster::builder().options(move |options| {
-            options.balance = false;
-            options.level_max = level;
-        });
+        let builder = Cluster::builder().configure(move |node| node.balance(false).level_max(level));
         run(builder.machines(|host| host.set_check_period(Duration::MAX)), move |scene| async move {
             let before = scene.descriptor().await?;
             let wrong = vec![*before.replica_on(node).ok_or("it has one")?];

@@ -12,10 +12,12 @@ pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs a schedule on three nodes with short logs. The partitions meet at `m`, and their leaders stay where they are.
 pub(super) fn play(schedule: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
-    let builder = Cluster::builder().boundaries(["m"]).options(|options| {
-        options.balance = false;
-        options.log_retention.entries_per_group = 16;
-        options.log_retention.every_ms = 100;
+    let builder = Cluster::builder().boundaries(["m"]).configure(|node| {
+        node.balance(false).log_retention(kontiki_server::LogRetention {
+            entries_per_group: 16,
+            every_ms: 100,
+            ..Default::default()
+        })
     });
     builder.run(|cluster| async move {
         situations::begin(None);
