@@ -159,8 +159,7 @@ async fn the_library_takes_addresses_as_urls() -> Outcome {
         let error = Client::connect([wrong]).await.expect_err("it is refused");
         assert!(error.kind() == ErrorKind::Config && error.message().contains(word), "{error}");
     }
-    let mut joining = Node::builder(folder.path().join("2")).listen("127.0.0.1:0");
-    joining.options().join = vec![format!("http://{addr}/")];
+    let joining = Node::builder(folder.path().join("2")).listen("127.0.0.1:0").join([format!("http://{addr}/")]);
     joining.start().await?.stop().await;
     node.stop().await;
     Ok(())

@@ -112,7 +112,8 @@ fn the_age_grows_without_a_majority_and_updates_keep_coming() {
 
 #[test]
 fn a_watch_behind_the_horizon_ends_or_restarts_and_an_idle_one_stays_ahead_of_it() {
-    Cluster::builder().boundaries(["m"]).options(|options| options.history.retention_ms = 4000).run(|cluster| async move {
+    let builder = Cluster::builder().boundaries(["m"]).configure(|node| node.retention(Duration::from_secs(4)));
+    builder.run(|cluster| async move {
         let client = cluster.client().await?;
         client.write(WriteBatch::new().put("a", "1").put("b", "1").put("z", "1")).await?;
         let mut idle = Reader::begin(&client, WatchOptions::prefix("z")).await;

@@ -2,6 +2,7 @@
 
 mod applications;
 mod budgets;
+mod bursts;
 mod deployments;
 mod distance;
 mod focused;
@@ -18,9 +19,11 @@ mod replica_checks;
 mod round_trips;
 mod schedules;
 mod seeds;
+mod silent_leader;
 mod situations;
 mod slow_calls;
 mod spans;
+mod turns;
 mod watches;
 
 kontiki_testing::deterministic!();
