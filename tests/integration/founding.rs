@@ -181,13 +181,11 @@ fn a_cluster_begins_at_the_newest_level_that_all_its_first_members_know() {
         // The builder creates the nodes' options in order but sets their ids afterwards, so identify the node by counting the
         // calls of this closure.
         let made = std::cell::Cell::new(0);
-        let limit = move |options: &mut kontiki::NodeOptions| {
+        let limit = move |node: kontiki::NodeBuilder| {
             made.set(made.get() + 1);
-            if made.get() == held {
-                options.level_max = Level::OLDEST;
-            }
+            if made.get() == held { node.level_max(Level::OLDEST) } else { node }
         };
-        Cluster::builder().seed(held).nodes(nodes).options(limit).run(move |cluster| async move {
+        Cluster::builder().seed(held).nodes(nodes).configure(limit).run(move |cluster| async move {
             wipe_all(&cluster).await?;
             cluster.restart_all().await;
             let first = loop {

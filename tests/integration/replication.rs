@@ -63,10 +63,7 @@ fn the_cluster_goes_from_three_to_one_to_five_replicas_and_keeps_the_factor_over
 
 #[test]
 fn a_lower_factor_keeps_the_replicas_that_work() {
-    let builder = Cluster::builder().nodes(5).seed(2).options(|options| {
-        options.replicas = 5;
-        options.dead_after = Duration::from_secs(5);
-    });
+    let builder = Cluster::builder().nodes(5).seed(2).configure(|node| node.replicas(5).dead_after(Duration::from_secs(5)));
     builder.run(|cluster| async move {
         let client = connect(&cluster).await?;
         cluster.crash(NodeId(1)).await?;

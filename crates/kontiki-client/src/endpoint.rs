@@ -134,17 +134,17 @@ pub trait Endpoint: Send + Sync + 'static {
         self.read(route, level, Read::Scan(scan), timeout)
     }
 
-    /// Reads keys for a transaction, which first waits for its turn on those that are busy. Also returns the positions of the keys
+    /// Reads for a transaction, which first waits for its turn on busy keys. Also returns the positions of those `turn_keys`
     /// whose turns it then holds. Only a leader grants turns.
     fn read_in_turn(
         &self,
         route: Route,
         level: ReadLevel,
-        keys: Vec<Bytes>,
+        read: Read,
         _turn: TurnRequest,
         timeout: Duration,
     ) -> Answer<(ReadReply, Vec<u32>)> {
-        Box::pin(self.read(route, level, Read::Get { keys }, timeout).map_ok(|reply| (reply, Vec::new())))
+        Box::pin(self.read(route, level, read, timeout).map_ok(|reply| (reply, Vec::new())))
     }
 
     /// Advances the partition's clock to at least `to`, and returns the clock (leader only).
@@ -364,6 +364,12 @@ pub trait Endpoint: Send + Sync + 'static {
     #[doc(hidden)]
     fn last_transfer(&self) -> Option<Instant> {
         None
+    }
+
+    /// Asks the connection to the node for a sign of life, which is not a call. Returns for how long none has come.
+    #[doc(hidden)]
+    fn ask_for_sign_of_life(&self) -> Duration {
+        Duration::ZERO
     }
 
     /// Returns whether the node is worth calling now. While the circuit breaker of a remote node is open, the router

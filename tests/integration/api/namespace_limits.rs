@@ -73,7 +73,7 @@ fn a_full_namespace_refuses_puts_and_a_delete_makes_room_at_once() {
 
 #[test]
 fn a_listed_size_is_right_or_marked_throughout_a_failover() {
-    Cluster::builder().options(|options| options.balance = false).run(|cluster| async move {
+    Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?;
         let orders = client.create_namespace("orders", QuotaChange::default()).await?;
         orders.put("a", vec![0; 60_000]).await?;

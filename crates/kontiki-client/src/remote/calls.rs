@@ -133,14 +133,16 @@ impl Endpoint for Remote {
         let this = self.clone();
         Box::pin(async move {
             let answered = match read {
-                Read::Get { keys } => this.ask_for_rows(|| this.get_question(route, &level, &keys), timeout).await?,
+                Read::Get { keys } => {
+                    this.ask_for_rows(route.partition, || this.get_question(route, &level, &keys), timeout).await?
+                }
                 Read::Clock => {
                     this.ask(Question::Clock(convert::clock_request(route, &level, Version::ZERO)), timeout, false).await?
                 }
                 // A page is large, so it is fetched with a separate gRPC call. That call is boxed, to keep the futures of gets small.
                 Read::Scan(scan) => {
-                    let page = this.ask_for_page(convert::scan_request(route, &level, &scan)?, timeout);
-                    return convert::reply_of_scan(Box::pin(this.call(timeout, false, page)).await?);
+                    let message = convert::scan_request(route, &level, &scan)?;
+                    return convert::reply_of_scan(Box::pin(this.scan_page(message, timeout)).await?);
                 }
                 Read::Changes(changes) => {
                     let ReadLevel::Snapshot(at) = level else {
@@ -170,21 +172,31 @@ impl Endpoint for Remote {
         &self,
         route: Route,
         level: ReadLevel,
-        keys: Vec<Bytes>,
+        read: Read,
         turn: TurnRequest,
         timeout: Duration,
     ) -> Answer<(ReadReply, Vec<u32>)> {
         let this = self.clone();
         Box::pin(async move {
-            let question = || {
-                let turn = Some(convert::turn_to(turn.clone()));
-                Ok(Question::BatchGet(v1::BatchGetRequest { turn, ..convert::batch_get_request(route, &level, &keys)? }))
-            };
-            let Answered::BatchGet(mut response) = this.ask_for_rows(question, timeout).await? else {
-                return Err(wrong_response_type(false));
-            };
-            let held = std::mem::take(&mut response.turns);
-            Ok((convert::reply_of_batch_get(response)?, held))
+            let turn = || Some(convert::turn_to(turn.clone()));
+            match read {
+                Read::Get { keys } => {
+                    let request = || convert::batch_get_request(route, &level, &keys);
+                    let question = || Ok(Question::BatchGet(v1::BatchGetRequest { turn: turn(), ..request()? }));
+                    let Answered::BatchGet(mut response) = this.ask_for_rows(question, timeout).await? else {
+                        return Err(wrong_response_type(false));
+                    };
+                    let held = std::mem::take(&mut response.turns);
+                    Ok((convert::reply_of_batch_get(response)?, held))
+                }
+                Read::Scan(scan) => {
+                    let message = v1::ScanRequest { turn: turn(), ..convert::scan_request(route, &level, &scan)? };
+                    let page = Box::pin(this.scan_page(message, timeout)).await?;
+                    let held = if page.has_turn { vec![0] } else { Vec::new() };
+                    Ok((convert::reply_of_scan(page)?, held))
+                }
+                Read::Clock | Read::Changes(_) => Ok((this.read(route, level, read, timeout).await?, Vec::new())),
+            }
         })
     }
 
@@ -426,12 +438,26 @@ impl Endpoint for Remote {
         self.node.silence.activity.last_transfer()
     }
 
+    fn ask_for_sign_of_life(&self) -> Duration {
+        self.node.silence.activity.ask_for_sign_of_life()
+    }
+
     fn is_reachable(&self) -> bool {
         self.node.breaker.lock().would_admit(Instant::now())
     }
 }
 
 impl Remote {
+    async fn scan_page(&self, message: v1::ScanRequest, timeout: Duration) -> Result<v1::ScanResponse, CallError> {
+        let mut kv = self.node.kv.clone();
+        let request = self.request(message, timeout);
+        let call = async move {
+            let mut pages = observe::message(kv.scan(request).await?);
+            pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
+        };
+        self.call(timeout, false, call).await
+    }
+
     /// Builds a get, or a batch get if there are several keys.
     fn get_question(&self, route: Route, level: &ReadLevel, keys: &[Bytes]) -> Result<Question, Reject> {
         let mut question = match keys {

@@ -40,7 +40,7 @@ pub(super) struct Attempt<'a> {
 
 impl RawTable {
     fn attempt(&self, key: &Bytes) -> Option<Attempt<'_>> {
-        if self.hints.lock().is_busy(key) {
+        if self.client.is_busy(key) || self.hints.lock().is_busy(key) {
             return None;
         }
         let permit = if self.version().ok()?.is_some() { Some(self.permit(key)?) } else { None };
@@ -105,11 +105,11 @@ impl<'a> Attempt<'a> {
         Box::pin(self.put(Old::Is(old), value, Expiry::Unchanged))
     }
 
-    /// Returns `None` if the replica may lack an earlier write of this handle.
+    /// Returns `None` if the replica may lack an earlier write of this handle, or if transactions wait for the row.
     async fn read(&self) -> Result<Option<Old>, Error> {
         let row = self.table.client.get_unconfirmed(&self.key).await?;
         let is_behind = row.as_ref().map_or(Version::ZERO, |row| row.version) < self.table.hints.lock().written(&self.key);
-        Ok((!is_behind).then(|| row.map_or(Old::Absent, Old::Is)))
+        Ok((!is_behind && !self.table.client.is_busy(&self.key)).then(|| row.map_or(Old::Absent, Old::Is)))
     }
 
     async fn put(self, old: Old, mut value: Bytes, expiry: Expiry) -> Result<Option<Version>, Error> {

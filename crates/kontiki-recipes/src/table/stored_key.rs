@@ -1,6 +1,6 @@
 //! Tells from a stored key alone which table it belongs to. It is the inverse of `layout`.
 
-use kontiki_types::key;
+use crate::calls::NAME_BYTES_MAX;
 
 /// A stored key that has the form of a table's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,8 +20,10 @@ pub enum TablePart<'a> {
     Row,
     /// An entry of the index with this name. Its value is the tuple of its row.
     Entry(&'a str),
-    /// The schema record, the listing of a witness, or the state of a rollout or an upgrade.
+    /// The schema record, or the state of a rollout or an upgrade.
     Record,
+    /// A note that a row's version stands in for that of the schema record. It is true only in its own store, so no copy has it.
+    Witness,
 }
 
 impl<'a> TableKey<'a> {
@@ -37,24 +39,17 @@ impl<'a> TableKey<'a> {
             let index = str::from_utf8(&rest[..length]).ok()?;
             return Some(Self { table, part: TablePart::Entry(index), tuple: &rest[length + 1..] });
         }
-        let is_record = matches!(rest, b"schema" | b"schema-mixed" | b"upgrade") || rest.starts_with(b"schema-witness/");
-        is_record.then_some(Self { table, part: TablePart::Record, tuple: &[] })
+        if let Some(tuple) = rest.strip_prefix(b"schema-witness/") {
+            return Some(Self { table, part: TablePart::Witness, tuple });
+        }
+        matches!(rest, b"schema" | b"schema-mixed" | b"upgrade").then_some(Self { table, part: TablePart::Record, tuple: &[] })
     }
 
     /// Returns the name of the only table whose keys could surround this key, such as the bound of a range.
     pub fn table_of(key: &[u8]) -> Option<&str> {
         // A table's name has no `/.`, but an indexed string may.
         let length = key.windows(2).position(|pair| pair == b"/.")?;
-        str::from_utf8(&key[..length]).ok().filter(|name| (1..=crate::calls::NAME_BYTES_MAX).contains(&name.len()))
-    }
-
-    /// Returns the name of a table of which `[start, end)` may hold only a part. An empty `end` is no bound.
-    pub fn cut_by<'k>(start: &'k [u8], end: &'k [u8]) -> Option<&'k str> {
-        let is_cut = |table: &&str| {
-            let whole = format!("{table}/.");
-            start > whole.as_bytes() || (!end.is_empty() && end < &key::prefix_end(whole.as_bytes())[..])
-        };
-        [start, end].into_iter().filter_map(Self::table_of).find(is_cut)
+        str::from_utf8(&key[..length]).ok().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()))
     }
 }
 
