@@ -7,6 +7,7 @@
 //! ```
 
 mod calls;
+mod kind;
 mod node;
 mod peers;
 mod results;
@@ -21,8 +22,9 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use self::calls::{Call, Case};
+use self::kind::Kind;
 use self::results::Results;
-use self::store::{Kind, Store};
+use self::store::Store;
 use crate::Failure;
 use crate::figure::Figure;
 use crate::usage::Usage;

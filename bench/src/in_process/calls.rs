@@ -9,10 +9,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Outcome;
+use super::kind::Kind;
 use super::node::Caller;
 use super::peers::Peer;
 use super::rows::{self, GROUP_ROWS, Key, TEAMS};
-use super::store::{Engine, Kind, Store};
+use super::store::{Engine, Store};
 use crate::keys::{Distribution, Keyspace};
 use crate::load::{Load, Work};
 use crate::operation::Operation;

@@ -17,8 +17,8 @@ use bytes::Bytes;
 use kontiki::RocksOptions;
 
 use super::Outcome;
+use super::kind::Kind;
 use super::rows::Key;
-use super::store::Kind;
 
 /// An open store. Each read returns the number of rows that it has found.
 pub(super) trait Peer: Send + Sync {

@@ -1,6 +1,6 @@
 //! Turns the measurements of all rounds into figures: a median for each case and store, and the ratios that have targets.
 
-use super::store::Kind;
+use super::kind::Kind;
 use super::{CACHED_GET, DISK, FIND, LIMITED_SCAN, SCAN, TWO_THREADS};
 use crate::figure::{Figure, Limit, Spread};
 

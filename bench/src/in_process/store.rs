@@ -10,6 +10,7 @@ use tempfile::TempDir;
 use tokio::task::block_in_place;
 
 use super::Outcome;
+use super::kind::Kind;
 use super::node::Caller;
 use super::peers::{self, Peer};
 use super::rows;
@@ -18,40 +19,6 @@ use crate::workload::Source;
 const BATCH_ROWS: u32 = 1000;
 /// A node delays the writes of a load while its compactions catch up.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The stores that are compared.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    Node,
-    /// A node without threads of its own.
-    SharedRuntime,
-    RocksDb,
-    Sqlite,
-    Redb,
-    Fjall,
-}
-
-impl Kind {
-    /// Returns the kinds that this build has.
-    pub(super) fn all() -> Vec<Self> {
-        let mut all = vec![Self::Node, Self::SharedRuntime, Self::RocksDb];
-        if cfg!(feature = "peers") {
-            all.extend([Self::Sqlite, Self::Redb, Self::Fjall]);
-        }
-        all
-    }
-
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Node => "Kontiki",
-            Self::SharedRuntime => "Kontiki on a shared runtime",
-            Self::RocksDb => "RocksDB",
-            Self::Sqlite => "SQLite",
-            Self::Redb => "redb",
-            Self::Fjall => "fjall",
-        }
-    }
-}
 
 /// What a caller needs of an open store.
 #[derive(Clone)]
