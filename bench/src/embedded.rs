@@ -1,10 +1,13 @@
-//! A cluster of three nodes. One of them lives in this process and leads the only user partition, as in a service
-//! that embeds Kontiki; the other two are server processes.
+//! Clusters with nodes in this process, as in a service that embeds Kontiki.
 
-use kontiki::{Node, NodeId, PartitionId};
+use std::path::Path;
+
+use futures::future::try_join_all;
+use kontiki::{Error, Node, NodeId, PartitionId};
 use kontiki_client::Client;
+use kontiki_launcher::DEADLINE;
 
-use crate::processes::{self, ClusterSettings, Servers};
+use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::{Failure, leaders};
 
 /// The node in this process.
@@ -12,7 +15,21 @@ const EMBEDDED: u64 = 1;
 /// The only user partition.
 const USER_PARTITION: PartitionId = PartitionId(2);
 
-/// The node in this process, and the two others.
+/// Starts all members in this process, with their default settings, and waits until they are ready.
+pub async fn start_in_process(directory: &Path, members: &Members) -> Result<Vec<Node>, Error> {
+    let start = |(id, addr): &(u64, String)| {
+        let all = members.all().iter().map(|(id, addr)| (NodeId(*id), addr.clone()));
+        Node::builder(directory.join(id.to_string())).node_id(*id).listen(addr.as_str()).members(all).start()
+    };
+    let nodes = try_join_all(members.all().iter().map(start)).await?;
+
+    for node in &nodes {
+        node.ready(DEADLINE).await?;
+    }
+    Ok(nodes)
+}
+
+/// A node in this process that leads the only user partition, and two server processes.
 pub struct EmbeddedLeader {
     node: Node,
     servers: Servers,

@@ -52,7 +52,7 @@ pub async fn run(plan: &Plan, postgres: Option<&Postgres>, directory: &Path, say
     match postgres {
         Some(postgres) => {
             say(&format!("loading PostgreSQL {}", postgres.version));
-            servers = Some(postgres.start(directory, plan.scale).await?);
+            servers = Some(postgres.start(directory, Some(plan.scale)).await?);
         }
         None => say(HOW_TO_INSTALL),
     }

@@ -6,6 +6,7 @@
 //!   size         millions of keys against etcd, and gigabytes under a memory budget
 //!   txn          transactions against etcd
 //!   ledger       pgbench's transfer on three embedded nodes, against PostgreSQL
+//!   everyday     calls on keys, tables, locks and queues, against PostgreSQL
 //!   watch        watchers, leases and locks against etcd
 //!     │
 //!     ├── load                           callers in closed and open loops: latency, throughput
@@ -36,6 +37,7 @@ pub mod disk;
 mod distribution;
 pub mod embedded;
 pub mod etcd;
+pub mod everyday;
 pub mod failure;
 pub mod figure;
 pub mod floor;

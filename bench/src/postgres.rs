@@ -30,6 +30,7 @@ const STANDBYS: [&str; 2] = ["standby-1", "standby-2"];
 const LOG_LINES: usize = 20;
 /// The start of the names of the files in which pgbench records each transaction.
 const TIMES_PREFIX: &str = "transfers";
+const SCRIPT: &str = "script.sql";
 
 /// The result of one run of pgbench.
 pub struct Transfers {
@@ -61,12 +62,14 @@ impl Postgres {
         Ok(Some(Self { programs, version }))
     }
 
-    /// Starts the servers with pgbench's tables at `scale`, and data below `parent`. Returns once commits wait for a standby.
-    pub async fn start(&self, parent: &Path, scale: u64) -> Result<PostgresServers, Failure> {
+    /// Starts the servers with data below `parent`, and pgbench's tables if a `scale` is given. Returns once commits wait for a standby.
+    pub async fn start(&self, parent: &Path, scale: Option<u64>) -> Result<PostgresServers, Failure> {
         let mut servers = PostgresServers::prepare(&self.programs, parent)?;
         servers.run("initdb", &["--pgdata", PRIMARY, "--username", USER, "--auth=scram-sha-256", "--pwfile=password"]).await?;
         servers.start_server(PRIMARY, servers.port).await?;
-        servers.run("pgbench", &["--initialize", "--quiet", "--scale", &scale.to_string()]).await?;
+        if let Some(scale) = scale {
+            servers.run("pgbench", &["--initialize", "--quiet", "--scale", &scale.to_string()]).await?;
+        }
 
         for standby in STANDBYS {
             servers.run("pg_basebackup", &["--pgdata", standby, "--checkpoint=fast", "--write-recovery-conf"]).await?;
@@ -154,8 +157,17 @@ impl PostgresServers {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    async fn query(&self, sql: &str) -> Result<String, Failure> {
+    /// Runs statements on the primary, and returns their output.
+    pub async fn query(&self, sql: &str) -> Result<String, Failure> {
         self.run("psql", &["--no-psqlrc", "--no-align", "--tuples-only", "--command", sql]).await
+    }
+
+    /// Returns the time of one statement, without that of connecting.
+    pub async fn time(&self, sql: &str) -> Result<Duration, Failure> {
+        let report = self.run("psql", &["--no-psqlrc", "--command", "\\timing on", "--command", sql]).await?;
+        let ms = report.lines().find_map(|line| line.strip_prefix("Time: ")?.split(' ').next()?.parse::<f64>().ok());
+        ms.map(|ms| Duration::from_secs_f64(ms / 1000.0))
+            .ok_or_else(|| Failure::new(format!("psql has printed no time:\n{report}")))
     }
 
     /// Starts the server of the data directory `name`, and waits until it accepts connections.
@@ -180,16 +192,31 @@ impl PostgresServers {
         Ok(())
     }
 
-    /// Runs pgbench's own transaction with prepared statements.
+    /// Runs pgbench's own transaction.
     pub async fn transfer(&self, callers: u32, seconds: u64) -> Result<Transfers, Failure> {
+        let per_second = self.pgbench(callers, seconds, &["--log", "--log-prefix", TIMES_PREFIX]).await?;
+        Ok(Transfers { per_second, times: self.take_times().map_err(Failure::doing("reading pgbench's logs"))? })
+    }
+
+    /// Runs a pgbench script.
+    pub async fn runs_per_second(&self, script: &str, callers: u32, seconds: u64) -> Result<f64, Failure> {
+        let file = self.directory.path().join(SCRIPT);
+        std::fs::write(&file, script).map_err(Failure::doing(format!("writing {}", file.display())))?;
+        if let Some(user) = &self.account {
+            chown(&file, Some(user.uid), Some(user.gid)).map_err(Failure::doing(format!("handing over {}", file.display())))?;
+        }
+        self.pgbench(callers, seconds, &["--file", SCRIPT]).await
+    }
+
+    /// Runs pgbench with prepared statements, and returns its rate.
+    async fn pgbench(&self, callers: u32, seconds: u64, more: &[&str]) -> Result<f64, Failure> {
         let (callers, seconds) = (callers.to_string(), seconds.to_string());
         let args = ["--no-vacuum", "--protocol=prepared", "--jobs=2", "--client", &callers, "--time", &seconds];
-        let report = self.run("pgbench", &[&args[..], &["--log", "--log-prefix", TIMES_PREFIX]].concat()).await?;
+        let report = self.run("pgbench", &[&args[..], more].concat()).await?;
         self.check_standbys().await?;
 
         let rate = report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
-        let per_second = rate.ok_or_else(|| Failure::new(format!("pgbench has printed no rate:\n{report}")))?;
-        Ok(Transfers { per_second, times: self.take_times().map_err(Failure::doing("reading pgbench's logs"))? })
+        rate.ok_or_else(|| Failure::new(format!("pgbench has printed no rate:\n{report}")))
     }
 
     /// Reads and deletes pgbench's logs. The third column of a line is the time of its transaction, in microseconds.

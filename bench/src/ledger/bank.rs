@@ -6,9 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
-use kontiki::{Client, ErrorKind, Node, NodeId, Transaction, WriteBatch};
-use kontiki_launcher::DEADLINE;
+use futures::future::join_all;
+use kontiki::{Client, ErrorKind, Node, Transaction, WriteBatch};
 use kontiki_recipes::Table;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -17,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::percentile_99;
+use crate::embedded::start_in_process;
 use crate::leaders;
 use crate::processes::Members;
 
@@ -149,15 +149,10 @@ impl Bank {
     pub(super) async fn start(parent: &Path, scale: u64) -> Outcome<Self> {
         let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(parent)?;
         let members = Members::on_loopback(INSTANCES as u64)?;
-        let start = |(id, addr): &(u64, String)| {
-            let all = members.all().iter().map(|(id, addr)| (NodeId(*id), addr.clone()));
-            Node::builder(directory.path().join(id.to_string())).node_id(*id).listen(addr.as_str()).members(all).start()
-        };
-        let nodes = try_join_all(members.all().iter().map(start)).await?;
+        let nodes = start_in_process(directory.path(), &members).await?;
 
         let mut instances = Vec::new();
         for node in &nodes {
-            node.ready(DEADLINE).await?;
             instances.push(Arc::new(Instance::new(node.client(), scale)?));
         }
 

@@ -11,7 +11,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use kontiki_bench::etcd::{self, Etcd};
 use kontiki_bench::machine::Machine;
 use kontiki_bench::postgres::Postgres;
-use kontiki_bench::{Failure, figure, floor, in_process, ledger, processes, size, slow_sync, txn, watch};
+use kontiki_bench::{Failure, everyday, figure, floor, in_process, ledger, processes, size, slow_sync, txn, watch};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Uses the same allocator as the `kontiki` binary, because a node may run in this process.
@@ -48,6 +48,17 @@ enum Command {
     Ledger {
         #[command(flatten)]
         plan: ledger::Plan,
+        /// The folder of PostgreSQL's programs [default: the newest in /usr/lib/postgresql]
+        #[arg(long, value_name = "DIR")]
+        postgres: Option<PathBuf>,
+        /// Where the data goes while the benchmark runs: a real disk [default: the build directory of this program]
+        #[arg(long, value_name = "DIR")]
+        dir: Option<PathBuf>,
+    },
+    /// Compare an application's calls on keys, tables, locks and queues with PostgreSQL's. About three minutes
+    Everyday {
+        #[command(flatten)]
+        plan: everyday::Plan,
         /// The folder of PostgreSQL's programs [default: the newest in /usr/lib/postgresql]
         #[arg(long, value_name = "DIR")]
         postgres: Option<PathBuf>,
@@ -168,6 +179,7 @@ fn main() -> ExitCode {
             Command::Txn(asked) => bounded(3600, run_txn(asked)).await,
             Command::Embedded { plan, dir } => bounded(3600, run_embedded(plan, dir.clone())).await,
             Command::Ledger { plan, postgres, dir } => bounded(3600, run_ledger(plan, postgres.clone(), dir.clone())).await,
+            Command::Everyday { plan, postgres, dir } => bounded(3600, run_everyday(plan, postgres.clone(), dir.clone())).await,
             Command::Size { plan, etcd, common, give_up_after } => {
                 bounded(*give_up_after, run_size(plan, etcd.clone(), common)).await
             }
@@ -237,6 +249,16 @@ async fn run_ledger(plan: &ledger::Plan, programs: Option<PathBuf>, directory: O
     eprint!("{}", Machine::look(&directory, &beside_this_program()?)?.text());
 
     let figures = ledger::run(plan, postgres.as_ref(), &directory, &|line| eprintln!("{line}")).await?;
+    println!("{}", figure::table(&figures));
+    Ok(())
+}
+
+async fn run_everyday(plan: &everyday::Plan, programs: Option<PathBuf>, directory: Option<PathBuf>) -> Result<(), Failure> {
+    let directory = directory.map_or_else(beside_this_program, Ok)?;
+    let postgres = Postgres::find(programs)?;
+    eprint!("{}", Machine::look(&directory, &beside_this_program()?)?.text());
+
+    let figures = everyday::run(plan, postgres.as_ref(), &directory, &|line| eprintln!("{line}")).await?;
     println!("{}", figure::table(&figures));
     Ok(())
 }
