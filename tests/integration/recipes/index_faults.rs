@@ -100,7 +100,7 @@ async fn scenario(cluster: Cluster) -> Outcome<()> {
 
     let mut stored = BTreeMap::new();
     let mut expected = BTreeMap::new();
-    for row in rows(&client, "users/").await?.into_iter().filter(|row| row.key != "users/.schema") {
+    for row in rows(&client, "users/").await?.into_iter().filter(|row| !row.key.starts_with(b"users/.schema")) {
         let Some(id) = row.key.strip_prefix(b"users/.rows/") else {
             stored.insert(row.key.to_vec(), row.value.to_vec());
             continue;

@@ -14,9 +14,9 @@ use tokio::time::sleep;
 
 use super::{SECOND, rows, text};
 
-const ROWS: u64 = 600;
+const ROWS: u64 = 1200;
 /// The programs write to every row whose id is a multiple of this.
-const SPACING: u64 = 50;
+const SPACING: u64 = 100;
 
 #[derive(Serialize, Deserialize)]
 struct First {

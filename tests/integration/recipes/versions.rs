@@ -163,6 +163,41 @@ fn an_upgrade_stops_at_a_bad_row_and_resumes_there() {
 }
 
 #[test]
+fn a_long_upgrade_names_a_duplicate_changes_each_row_once_and_keeps_ttls() {
+    on_one_node(|client| async move {
+        let table = numbers(&client, 1)?;
+        let by_n = table.unique_index("n", |n| *n)?;
+        let load = (0..1000).fold(WriteBatch::new(), |batch, id| batch.put(table.stored_key(&id), id.to_string()));
+        client.write(load.put(table.stored_key(&401), "400").put_for(100 * TTL, table.stored_key(&900), "900")).await?;
+
+        let upgrade = || table.upgrade(|_, n| Ok(n + 1000));
+        assert!(UniqueViolation::of(&upgrade().await.unwrap_err()).is_some());
+        table.delete(&401).await?;
+        upgrade().await?;
+
+        let expected: Vec<_> = (0..1000).filter(|id| *id != 401).map(|id| (id, id + 1000)).collect();
+        assert_eq!((by_n.range(..).fetch().await?, by_n.check().await?), (expected, vec![]));
+        assert!(matches!(client.ttl(table.stored_key(&900)).await?, Some(kontiki::Ttl::Remaining(_))));
+        Ok(())
+    });
+}
+
+#[test]
+fn an_upgrade_rebuilds_a_finished_index_whose_function_has_changed() {
+    on_one_node(|client| async move {
+        let old = numbers(&client, 1)?;
+        old.index("n", |n| *n)?;
+        old.put(&1, &1).await?;
+
+        let new = numbers(&client, 2)?;
+        let by_n = new.index("n", |n| n + 1)?;
+        new.upgrade(|_, n| Ok(n)).await?;
+        assert_eq!((keys(by_n.find(&2)).await?, by_n.check().await?), (vec![1], vec![]));
+        Ok(())
+    });
+}
+
+#[test]
 fn an_upgrade_fits_growing_rows_into_transactions() {
     on_one_node(|client| async move {
         let table = Table::<u64, _>::with_codec(&client, "t", Plain)?.version(1);

@@ -449,13 +449,7 @@ impl Endpoint for Remote {
 
 impl Remote {
     async fn scan_page(&self, message: v1::ScanRequest, timeout: Duration) -> Result<v1::ScanResponse, CallError> {
-        let mut kv = self.node.kv.clone();
-        let request = self.request(message, timeout);
-        let call = async move {
-            let mut pages = observe::message(kv.scan(request).await?);
-            pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
-        };
-        self.call(timeout, false, call).await
+        self.call(timeout, false, self.ask_for_page(message, timeout)).await
     }
 
     /// Builds a get, or a batch get if there are several keys.

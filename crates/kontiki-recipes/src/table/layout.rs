@@ -6,7 +6,7 @@
 //!   NAME/.index/INDEX/VALUE        KEY, in a unique index
 //!   NAME/.schema, NAME/.upgrade    the schema record of a versioned table, and the position of its upgrade
 //!   NAME/.schema-mixed             the record's version, once another version has put a JSON object
-//!   NAME/.schema-witness/VERSION KEY   nothing; it lists a row that stands for the record in its partition
+//!   NAME/.schema-witness/...       lists a row that stands for the record in its partition
 //! ```
 
 use std::any::Any;
