@@ -4,6 +4,8 @@ import asyncio
 import math
 import pickle
 import random
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -96,21 +98,40 @@ def test_time_needed_grows_with_the_wait_and_the_size_up_to_half_of_the_timeout(
 def test_session_acknowledges_only_finished_writes_and_keeps_to_its_window():
     session = _Session(kv_pb2.OpenSessionResponse(limits={"replies_max": 3, "idle_ms_max": 3_600_000}))
     request_id = kv_pb2.RequestId()
-    assert [session.begin(request_id, 64) for _ in range(4)] == [1, 2, 3, 0]
-    session.in_flight.pop(2)
-    assert session.begin(request_id, 64) == 0
-    session.in_flight.pop(1)
-    assert (session.begin(request_id, 64), request_id.acknowledged_below) == (4, 3)
+    first, second, third, refused = (session.begin(request_id, 64) for _ in range(4))
+    assert (first.sequence, second.sequence, third.sequence, refused) == (1, 2, 3, None)
+    second.has_ended = True
+    assert session.begin(request_id, 64) is None
+    first.has_ended = True
+    assert (session.begin(request_id, 64).sequence, request_id.acknowledged_below) == (4, 3)
+
+
+def test_threads_share_a_session_without_sharing_a_number() -> None:
+    def write(_: int) -> int:
+        request_id = kv_pb2.RequestId()
+        begun = session.begin(request_id, 0)
+        assert request_id.acknowledged_below <= request_id.sequence
+        begun.has_ended = True
+        return request_id.sequence
+
+    session = _Session(kv_pb2.OpenSessionResponse(limits={"replies_max": 1 << 20, "idle_ms_max": 3_600_000}))
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(4) as pool:
+            assert sorted(pool.map(write, range(5000))) == list(range(1, 5001))
+    finally:
+        sys.setswitchinterval(interval)
 
 
 def test_session_is_full_before_its_partition_would_forget_a_reply():
     session = _Session(kv_pb2.OpenSessionResponse(limits={"replies_max": 1024, "idle_ms_max": 3_600_000}))
     reply_bytes = _reply_bytes(kv_pb2.WriteRequest(ops=[{"add": {"key": b"views"}}] * 20))
     assert reply_bytes == 64 + 20 * 16
-    begun = sum(bool(session.begin(kv_pb2.RequestId(), reply_bytes)) for _ in range(1024))
-    assert 64 << 10 < begun * reply_bytes < 128 << 10
-    session.in_flight.pop(1)
-    assert session.begin(kv_pb2.RequestId(), reply_bytes) == begun + 1
+    begun = [write for _ in range(1024) if (write := session.begin(kv_pb2.RequestId(), reply_bytes))]
+    assert 64 << 10 < len(begun) * reply_bytes < 128 << 10
+    begun[0].has_ended = True
+    assert session.begin(kv_pb2.RequestId(), reply_bytes).sequence == len(begun) + 1
 
 
 def test_a_burst_of_reads_keeps_to_its_places_unless_they_are_stuck():

@@ -192,7 +192,6 @@ class Channels:
             await self._disconnect()
             await drain(monotonic() + _fork.WAIT_MAX)
 
-        with self._mutex:
-            is_connected = bool(self._open)
-        if is_connected:
+        # This is the application's thread. Whoever takes the mutex from now on sees the fork, and opens no channel.
+        if self._mutex.locked() or self._open:
             finish(self._runtime.in_worker(prepare))

@@ -4,7 +4,6 @@ import asyncio
 import os
 import random
 import re
-import threading
 from collections.abc import Awaitable, Callable, Iterable
 from copy import copy
 from dataclasses import dataclass, field
@@ -132,7 +131,6 @@ class Process:
 
     runtime: Runtime
     channels: Channels
-    mutex: threading.Lock
     running: dict[str, Signal] = field(default_factory=dict)
     on_close: set[Signal] = field(default_factory=set)
     reads: Places = field(default_factory=Places)
@@ -149,7 +147,7 @@ class Connection:
         self.addresses = parse_endpoints(endpoints, tls is not None or token is not None)
         self.node = _random.randrange(len(self.addresses))
         self.metadata: Metadata = ()
-        self.highest_seen = 0
+        self._seen = {0}
         self.is_closed = False
         self._new_runtime, self._credentials = runtime, read_credentials(tls, token)
         self._processes: dict[int, Process] = {}
@@ -161,18 +159,23 @@ class Connection:
             return process
         _inherited.extend(process for pid, process in self._processes.copy().items() if pid != os.getpid())
         runtime = self._new_runtime()
-        process = Process(runtime, Channels(runtime, self.addresses, self._credentials), threading.Lock())
+        process = Process(runtime, Channels(runtime, self.addresses, self._credentials))
         return self._processes.setdefault(os.getpid(), process)
 
     @property
     def runtime(self) -> Runtime:
         return self.process.runtime
 
+    @property
+    def highest_seen(self) -> int:
+        return max(self._seen.copy())
+
     def observe(self, version: int) -> None:
         """Notes a version that later writes must exceed, so that no snapshot has an effect without its cause."""
         if version > self.highest_seen:
-            with self.process.mutex:
-                self.highest_seen = max(version, self.highest_seen)
+            # Each step is atomic, and no thread ever removes the highest version.
+            self._seen.add(version)
+            self._seen.difference_update(sorted(self._seen.copy())[:-1])
 
     def check_usable(self, runtime: Runtime) -> None:
         if self.is_closed:

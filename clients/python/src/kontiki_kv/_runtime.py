@@ -4,9 +4,10 @@ The rest of the package is written once, as coroutines that wait only through a 
 suspending, so `finish` runs such a coroutine to its end in one step, without an event loop.
 
 A signal handler can raise an exception in the application's thread whenever a function starts, a built-in function returns or
-a loop repeats. gRPC and the classes of `threading` may then keep a mutex locked, and a finalizer swallows the exception. So:
+a loop repeats. gRPC and the classes of `threading` may then keep a mutex locked, and a finalizer swallows the exception. In
+Python 3.14, even `with mutex:` may keep it locked. So:
 
-- The application's threads never run those. They hand the work to a worker, and wait on a plain lock.
+- The application's threads run none of those, and take no mutex. They hand the work to a worker, and wait on a lock of their own.
 - State that must change together is assigned without a call in between.
 - A job in the background owns each lease and stream, and ends one that its holder has failed to end.
 """

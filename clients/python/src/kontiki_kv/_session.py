@@ -1,7 +1,6 @@
 """Applies each write exactly once, by giving it a request id that all of its attempts share."""
 
 import os
-import threading
 import weakref
 
 from ._clock import monotonic
@@ -34,34 +33,54 @@ def _reply_bytes(request: kv_pb2.WriteRequest) -> int:
     return 64 + max(results, 4 + key)  # A stored key begins with its namespace.
 
 
+class _Write:
+    """A link in the chain of a session's writes."""
+
+    __slots__ = ("has_ended", "link", "sequence", "total_bytes")
+
+    def __init__(self, sequence: int, total_bytes: int) -> None:
+        self.sequence = sequence
+        self.total_bytes = total_bytes
+        """The size of the replies to this write and all earlier ones."""
+        self.has_ended = False
+        self.link: dict[str, _Write] = {}
+
+
 class _Session:
+    """Numbers writes without a mutex. `setdefault` lets only one thread extend the chain at each link, and the session's two
+    positions in the chain may lag. If an interruption keeps a write from ending, the session fills up and is replaced.
+    """
+
     def __init__(self, opened: kv_pb2.OpenSessionResponse) -> None:
         self._id, self._window = opened.session, opened.limits.replies_max
         # A write whose retry meets an expired session is ambiguous, so a session is replaced long before it can be idle.
         self.usable_until = monotonic() + opened.limits.idle_ms_max / 2000
         self._pid = os.getpid()
-        self._mutex = threading.Lock()
-        self._next = self._oldest = 1
-        self._total_bytes = 0
-        self.in_flight: dict[int, int] = {}
-        """The unfinished writes, each with the size of the replies to all earlier ones."""
+        self._newest = self._acknowledged = _Write(0, 0)
 
-    def begin(self, request_id: kv_pb2.RequestId, reply_bytes: int) -> int:
-        """Fills in a request id. Returns its sequence number, or 0 if the session is inherited, too old or full."""
-        if self._pid != os.getpid():
-            return 0  # A child's write could be mistaken for a retry of its parent's.
-        with self._mutex:
-            sequence, oldest = self._next, self._oldest
-            total = self._total_bytes
-            while (before := self.in_flight.get(oldest, total)) == total and oldest < sequence:
-                oldest += 1
-            if sequence - oldest >= self._window or total - before >= _WINDOW_BYTES or monotonic() > self.usable_until:
-                return 0
-            self._next, self._oldest, self._total_bytes = sequence + 1, oldest, total + reply_bytes
-            self.in_flight[sequence] = total
+    def begin(self, request_id: kv_pb2.RequestId, reply_bytes: int) -> _Write | None:
+        """Fills in a request id. Returns `None` if the session is inherited, too old or full."""
+        if self._pid != os.getpid() or monotonic() > self.usable_until:
+            return None  # A child's write could be mistaken for a retry of its parent's.
+
+        acknowledged = self._acknowledged
+        while (following := acknowledged.link.get("next")) and following.has_ended:
+            acknowledged = following
+        self._acknowledged = acknowledged
+
+        newest, mine = self._newest, None
+        while newest is not mine:
+            if newest.sequence - acknowledged.sequence >= self._window:
+                return None
+            if newest.total_bytes - acknowledged.total_bytes >= _WINDOW_BYTES:
+                return None
+            mine = _Write(newest.sequence + 1, newest.total_bytes + reply_bytes)
+            newest = newest.link.setdefault("next", mine)
+        self._newest = newest
+
         request_id.session.CopyFrom(self._id)
-        request_id.sequence, request_id.acknowledged_below = sequence, oldest
-        return sequence
+        request_id.sequence, request_id.acknowledged_below = newest.sequence, acknowledged.sequence + 1
+        return newest
 
 
 def _anchor(request: kv_pb2.WriteRequest) -> bytes:
@@ -122,7 +141,7 @@ class Writer:
         reply_bytes = _reply_bytes(request)
         while True:
             session = self._session
-            if session is None or not (sequence := session.begin(request.request_id, reply_bytes)):
+            if session is None or not (begun := session.begin(request.request_id, reply_bytes)):
                 await self._replace(session, request, deadline)
                 continue
             # If an attempt may have been applied, `call` raises `AmbiguousError` instead of the two errors below.
@@ -151,7 +170,7 @@ class Writer:
                         outside.note_unsettled_write(self, request)
                 raise
             finally:
-                session.in_flight.pop(sequence, None)
+                begun.has_ended = True
 
     async def _replace(self, old: _Session | None, write: kv_pb2.WriteRequest, deadline: float) -> None:
         async def open_session() -> None:
