@@ -1,5 +1,6 @@
 """Injects an exception or a cancellation at every point in turn. The client must stay usable, and leave nothing behind."""
 
+import _thread
 import asyncio
 import gc
 import itertools
@@ -12,7 +13,8 @@ from contextlib import ExitStack, suppress
 import anyio
 import pytest
 
-from kontiki_kv import Batch, Client, ConditionFailedError, LockBusyError, _scan, aio
+from kontiki_kv import Batch, Client, ConditionFailedError, LockBusyError, _scan, _table, aio
+from kontiki_kv.keys import pack
 from kontiki_kv.testing import Node
 from waiting import HOUR, PATIENCE, until
 
@@ -34,7 +36,10 @@ class Interrupter:
     def interrupts(self, work):
         base, before = sys._getframe(), len(self.points)
 
-        def handler(frame, event, _):
+        def handler(frame, event, function):
+            # Python 3.14 can also raise just after `with mutex:` has acquired it, where no profile function is called.
+            is_mutex = isinstance(getattr(function, "__self__", None), _thread.LockType) and event == "c_call"
+            assert not is_mutex or function.__name__ != "__exit__", "the application's thread has held a mutex"
             if event not in ("call", "c_return") or frame is base or frame.f_code.co_name == "<genexpr>":
                 return
             stack, caller = [event], frame
@@ -167,6 +172,22 @@ class TestException:
             pass
         assert rows == [b"a", b"b"]
 
+    def test_loses_no_row_of_an_index(self, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        def read() -> None:
+            for row in found:
+                rows[:] = [*rows, row.key]
+
+        batch = Batch().put("t/.schema", '{"indexes":{"i":{"finished":true}}}')
+        for value, key in enumerate([1, 2, 1, 3]):
+            batch.put(pack(key, prefix="t/.rows/"), "0").put(pack((value, key), prefix="t/.index/i/"), pack(key))
+        db.write(batch)
+
+        monkeypatch.setattr(_table, "_PAGE_ENTRIES_MAX", 2)
+        found, rows, interrupter = db.table("t").find("i"), [], Interrupter(TimeLimitError)
+        while interrupter.interrupts(read):
+            pass
+        assert rows == [1, 2, 3]
+
     def test_loses_no_event_of_a_watch(self, db):
         def read():
             for update in watch:
@@ -215,7 +236,10 @@ def test_dropped_lock_or_lease_is_renewed_with_one_warning(
 
     db = kontiki_client
     db.lock("plain", ttl=HOUR)
-    db.lock("entered", ttl=HOUR).__enter__()
+    entered = db.lock("entered", ttl=HOUR)
+    assert entered.__exit__  # The `ExitStack` of Python 3.15 looks it up before it enters.
+    entered.__enter__()
+    del entered
     ExitStack().enter_context(db.lock("stacked", ttl=HOUR))
     db.lease("keyless", ttl=HOUR)
     db.put("worker", "", lease=db.lease("worker", ttl=HOUR))

@@ -2,7 +2,7 @@
 
 from typing_extensions import assert_type
 
-from kontiki_kv import Client, Lock, Row, Update, aio
+from kontiki_kv import Client, Lock, Row, TableRow, Update, aio
 
 
 def blocking(client: Client) -> None:
@@ -13,6 +13,9 @@ def blocking(client: Client) -> None:
     assert_type(client.put("k", "v", lease=client.lease("k")), int)
     with client.lock("n") as lock:
         assert_type(lock, Lock)
+    assert_type(client.table("t", decode=int).get(("anna", 7)), TableRow[int] | None)
+    assert_type(next(client.table("t", decode=bytes.decode).find("i", 7)).value, str)
+    client.table("t").get(1.5)  # type: ignore[arg-type]
     client.put("k", 7)  # type: ignore[arg-type]
     client.scan(limt=1)  # type: ignore[call-arg]
 

@@ -16,6 +16,7 @@ mod registry;
 mod rollout;
 mod row_calls;
 mod table;
+mod vectors;
 mod versions;
 mod watched;
 

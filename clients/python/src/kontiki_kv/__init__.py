@@ -4,6 +4,7 @@ Each layer uses only those below it:
 
     _blocking, aio                                       the two APIs
     _transaction, _batch, _lock, _lease, _watch, _scan   one feature each
+    _table, _queue, keys                                 the stored formats of tables, jobs and typed keys
     _scope, _session, _stream                            namespace and timeout; request ids; a watch's call
     _connection                                          retries, the cluster id, and forks
     _channels, _credentials, _token, _fork               names, connections and TLS
@@ -11,9 +12,9 @@ Each layer uses only those below it:
     _values, _errors, _clock                             plain data; the real time
 """
 
-from . import aio
+from . import aio, keys
 from ._batch import Batch
-from ._blocking import Client, Lease, Lock, Scan, Transaction, Watch
+from ._blocking import Client, Lease, Lock, Scan, Table, TableScan, Transaction, Watch
 from ._errors import (
     AmbiguousError,
     ConditionFailedError,
@@ -29,9 +30,10 @@ from ._errors import (
     OverloadedError,
     QuotaExceededError,
     UnavailableError,
+    UndecodableError,
     VersionError,
 )
-from ._values import Event, Row, Tls, Update, Written
+from ._values import Event, Row, TableRow, Tls, Update, Written
 
 __all__ = [
     "AmbiguousError",
@@ -54,12 +56,17 @@ __all__ = [
     "QuotaExceededError",
     "Row",
     "Scan",
+    "Table",
+    "TableRow",
+    "TableScan",
     "Tls",
     "Transaction",
     "UnavailableError",
+    "UndecodableError",
     "Update",
     "VersionError",
     "Watch",
     "Written",
     "aio",
+    "keys",
 ]

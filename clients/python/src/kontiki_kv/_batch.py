@@ -1,9 +1,12 @@
 """Builds atomic writes."""
 
+from datetime import datetime
+
 from ._errors import InvalidError
 from ._lease import LeaseState
 from ._lock import LockState
 from ._proto import kv_pb2
+from ._queue import push_op
 from ._values import Data, encode, integer, milliseconds
 
 
@@ -86,4 +89,11 @@ class Batch:
         if ttl is not None:
             add.ttl_ms = milliseconds("ttl", ttl)
         self._request.ops.add(add=add)
+        return self
+
+    def push(
+        self, queue: Data, order_key: Data, body: Data, *, delay: float | None = None, at: datetime | None = None
+    ) -> "Batch":
+        """Adds a job to a queue, as `Client.push` does. The delay starts when the batch is written."""
+        self._request.ops.add(append=push_op(queue, order_key, body, delay, at))
         return self

@@ -1,21 +1,28 @@
 """The blocking client, which runs the coroutines of `aio` on a runtime that never suspends them."""
 
+import dis
 import inspect
+import json
+import sys
 from collections.abc import Callable, Coroutine, Iterable
 from functools import wraps
 from types import MethodType
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
 from . import aio
 from ._lease import L, LeaseState
 from ._lock import LockState
 from ._runtime import Threads, finish
-from ._values import Data, Row, Tls, Update, deadline_after, encode
+from ._values import Data, Row, TableRow, Tls, Update, deadline_after, encode
+from .keys import Key
 
 P = ParamSpec("P")
 T = TypeVar("T")
 U = TypeVar("U")
 F = TypeVar("F", bound=Callable[..., None])
+
+# The instructions with which a `with` statement looks up `__exit__`: in Python 3.10, up to 3.13, and since 3.14.
+_WITH_OPCODES = {dis.opmap.get(name) for name in ("SETUP_WITH", "BEFORE_WITH", "LOAD_SPECIAL")}
 
 
 def _delegate(method: Callable[Concatenate[Any, P], T], convert: Callable[[T], U]) -> Callable[Concatenate[Any, P], U]:
@@ -37,13 +44,18 @@ def _plain(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any
 
 
 def _noting_lookup(method: F) -> F:
-    """Makes `__exit__` record that it was looked up on a handle, which a `with` statement does before it enters."""
+    """Makes `__exit__` record that a `with` statement has looked it up on a handle, which it does before it enters.
+
+    An `ExitStack` may look it up in the same way, but can be dropped while the program relies on the lock.
+    """
 
     class Descriptor:
         def __get__(self, handle: LeaseState | None, _owner: object = None) -> Callable[..., None]:
             if handle is None:
                 return method
-            handle._is_exit_bound = True
+            caller = sys._getframe(1)
+            if caller.f_code.co_code[caller.f_lasti] in _WITH_OPCODES:
+                handle._is_exit_bound = True
             return MethodType(method, handle)
 
     return cast(F, Descriptor())
@@ -69,6 +81,56 @@ class Scan:
         row = self._rows[0]
         del self._rows[0]  # A signal handler could run after `popleft`, and the row would be lost.
         return row
+
+
+class TableScan(Generic[T]):
+    """An iterator over the rows of a table. After an error, iterating again continues where it stopped."""
+
+    def __init__(self, core: aio.TableScan[T]) -> None:
+        self._core, self._source = core, core._source
+
+    @property
+    def version(self) -> int | None:
+        """The version at which the scan reads. `None` before the first page."""
+        return self._core.version
+
+    def __iter__(self) -> "TableScan[T]":
+        return self
+
+    def __next__(self) -> TableRow[T]:
+        if not self._source._rows and not finish(self._source._fill()):
+            raise StopIteration
+        return self._core._take()
+
+
+class Table(Generic[T]):
+    """Reads a table. A key or an indexed value is one element or a tuple, as in `kontiki_kv.keys`."""
+
+    def __init__(self, core: aio.Table[T]) -> None:
+        self._core = core
+
+    def get(self, key: Key) -> TableRow[T] | None:
+        """Reads a row, or returns `None`."""
+        return finish(self._core.get(key))
+
+    def batch_get(self, row_keys: Iterable[Key], /) -> list[TableRow[T] | None]:
+        """Reads up to 4096 rows, and returns them in the same order."""
+        return finish(self._core.batch_get(row_keys))
+
+    def scan(
+        self, prefix: Key = (), *, start: Key = (), end: Key = (), limit: int | None = None, reverse: bool = False
+    ) -> TableScan[T]:
+        """Iterates at one version over the rows whose keys begin with the elements of `prefix`, or lie in `[start, end)`."""
+        return TableScan(self._core.scan(prefix, start=start, end=end, limit=limit, reverse=reverse))
+
+    def find(
+        self, index: str, value: Key = (), *, start: Key = (), end: Key = (), limit: int | None = None, reverse: bool = False
+    ) -> TableScan[T]:
+        """Like `scan`, but selects and orders the rows by their values in an index. Each row appears once.
+
+        Unless `value` is a whole indexed value, the iterator remembers the keys of the rows that it has returned.
+        """
+        return TableScan(self._core.find(index, value, start=start, end=end, limit=limit, reverse=reverse))
 
 
 class Watch:
@@ -182,11 +244,20 @@ class Client:
     add = _blocking(aio.Client.add)
     touch = _blocking(aio.Client.touch)
     write = _blocking(aio.Client.write)
+    push = _blocking(aio.Client.push)
     delete_prefix = _blocking(aio.Client.delete_prefix)
     delete_range = _blocking(aio.Client.delete_range)
     delete_from = _blocking(aio.Client.delete_from)
     delete_all = _blocking(aio.Client.delete_all)
     watch = _delegate(aio.Client.watch, Watch)
+
+    @overload
+    def table(self, name: str) -> Table[Any]: ...
+    @overload
+    def table(self, name: str, *, decode: Callable[[bytes], T]) -> Table[T]: ...
+    def table(self, name: str, *, decode: Callable[[bytes], Any] = json.loads) -> Table[Any]:
+        """Returns a reader of a table that Rust programs write. `decode` parses a value, or raises `ValueError`."""
+        return Table(self._core.table(name, decode=decode))
 
     def transact(self, body: Callable[[Transaction], T]) -> T:
         """Runs `body` as a strictly serializable transaction, and returns its result. If it raises, nothing is written.
@@ -213,12 +284,21 @@ class Client:
         lease._renewal.outlives_handle = not release_when_dropped  # No interruption can come between this and the return.
         return lease
 
-    def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None, release_when_dropped: bool = False) -> Lock:
+    def lock(
+        self,
+        name: Data,
+        *,
+        ttl: float = 10.0,
+        wait: float | None = None,
+        label: str | None = None,
+        release_when_dropped: bool = False,
+    ) -> Lock:
         """Acquires a lock in FIFO order, or raises `LockBusyError` after `wait` seconds. It is not reentrant.
 
+        Operators see the `label`, which is by default the host's name and the process id.
         With `release_when_dropped`, the lock is released once nothing refers to it.
         """
-        lock = Lock(self._core._scope, encode(name), ttl)
+        lock = Lock(self._core._scope, encode(name), ttl, label)
         finish(lock._acquire(wait))
         lock._renewal.outlives_handle = not release_when_dropped  # No interruption can come between this and the return.
         return lock

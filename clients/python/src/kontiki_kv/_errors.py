@@ -105,6 +105,16 @@ class OverloadedError(UnavailableError):
     kind = "overloaded"
 
 
+class UndecodableError(KontikiError):
+    """The key or the value of a table's row cannot be decoded. `key` is the row's key in the store."""
+
+    kind = "undecodable"
+
+    def __init__(self, message: str, key: bytes = b"") -> None:
+        super().__init__(message)
+        self.key = key
+
+
 class VersionError(KontikiError):
     """The version or resume token is older than the retained history, or is in the future."""
 

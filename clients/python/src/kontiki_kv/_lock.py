@@ -4,6 +4,8 @@ Each candidate appends one key under `NAME/.lock/`, attached to its own lease. T
 watches only its predecessor.
 """
 
+import os
+import socket
 from contextlib import closing
 
 from ._clock import monotonic
@@ -21,10 +23,11 @@ from ._lease import Lease, LeaseState
 from ._proto import kv_pb2, watch_pb2
 from ._scan import Scan
 from ._scope import Scope
-from ._values import deadline_after
+from ._values import Data, deadline_after, encode
 from ._watch import Watch
 
 _NAME_BYTES_MAX = 1024
+_LABEL_BYTES_MAX = 1024
 _HEADS_MAX = 1024
 _RETRY_DELAY = 0.2
 
@@ -32,9 +35,12 @@ _RETRY_DELAY = 0.2
 class LockState(LeaseState):
     """A lease that has one entry in a wait queue. The blocking and the asyncio handle share this part."""
 
-    def __init__(self, scope: Scope, name: bytes, ttl: float) -> None:
+    def __init__(self, scope: Scope, name: bytes, ttl: float, label: Data | None) -> None:
         if not 0 < len(name) <= _NAME_BYTES_MAX or b"/.lock" in name:
             raise InvalidError(f"{name[:64]!r} ({len(name)} bytes) cannot name a lock; give 1 to 1024 bytes without `/.lock`")
+        self._label = encode(f"{socket.gethostname()}[{os.getpid()}]" if label is None else label)
+        if len(self._label) > _LABEL_BYTES_MAX:
+            raise InvalidError(f"the lock's label has {len(self._label)} bytes; give at most {_LABEL_BYTES_MAX}")
         self._prefix, self._key = name + b"/.lock/", b""
         super().__init__(scope, self._prefix, ttl)
         self.number = 0
@@ -43,7 +49,7 @@ class LockState(LeaseState):
     async def _acquire(self, wait: float | None) -> None:
         deadline = deadline_after("wait", wait)
         try:
-            append = kv_pb2.AppendOp(prefix=self._prefix, life=kv_pb2.Life(lease=self._ref))
+            append = kv_pb2.AppendOp(prefix=self._prefix, value=self._label, life=kv_pb2.Life(lease=self._ref))
             self.number = await self._grant(kv_pb2.Op(append=append))
             self._key = self._prefix + self.number.to_bytes(8, "big") + bytes(2)
             await self._await_turn(deadline)

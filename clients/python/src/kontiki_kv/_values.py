@@ -5,11 +5,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from numbers import Integral, Real
 from os import PathLike
-from typing import NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from ._clock import monotonic
 from ._errors import InvalidError
 from ._proto import kv_pb2
+
+V = TypeVar("V")
 
 Data = bytes | str | bytearray | memoryview
 """A key or a value. Text is encoded as UTF-8. Results always have bytes."""
@@ -24,10 +26,19 @@ class Row(NamedTuple):
 
 
 @dataclass(slots=True)
+class TableRow(Generic[V]):
+    """A decoded row of a table. A key of several elements is a tuple."""
+
+    key: Any
+    value: V
+    version: int
+
+
+@dataclass(slots=True)
 class Written:
     """The version of a batch, and one result for each of its operations.
 
-    A result is `None` for a put, whether the key existed for a delete, and the new value for an add.
+    A result is `None` for a put, whether the key existed for a delete, the new value for an add, and the job's number for a push.
     """
 
     version: int

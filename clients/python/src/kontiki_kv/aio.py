@@ -1,9 +1,11 @@
 """The asyncio client. The blocking `kontiki_kv.Client` runs the same code."""
 
+import json
 from collections.abc import Awaitable, Callable, Iterable
 from copy import copy
 from dataclasses import replace
-from typing import ClassVar, TypeVar
+from datetime import datetime
+from typing import Any, ClassVar, TypeVar, overload
 
 from ._batch import Batch, set_put
 from ._connection import GET, NAMESPACES, Connection
@@ -11,15 +13,17 @@ from ._errors import ConditionFailedError, InvalidError
 from ._lease import Lease, LeaseState
 from ._lock import Lock
 from ._proto import kv_pb2, namespace_pb2, watch_pb2
+from ._queue import job_number, push_op
 from ._runtime import Runtime, Tasks
 from ._scan import Scan
 from ._scope import Scope
 from ._session import Writer
+from ._table import Table, TableScan
 from ._transaction import Transaction, transact
 from ._values import Data, Row, Tls, Written, bounds, encode, encode_all, integer, milliseconds, row_of
 from ._watch import Watch
 
-__all__ = ["Client", "Lease", "Lock", "Scan", "Transaction", "Watch"]
+__all__ = ["Client", "Lease", "Lock", "Scan", "Table", "TableScan", "Transaction", "Watch"]
 
 _T = TypeVar("_T")
 
@@ -45,7 +49,10 @@ def _start_of_delete(start: Data) -> bytes:
     return first
 
 
-def _result(result: kv_pb2.OpResult) -> int | None:
+def _result(request: kv_pb2.WriteRequest, response: kv_pb2.WriteResponse, index: int) -> int | None:
+    if request.ops[index].HasField("append"):
+        return job_number(request.ops[index].append, response.version, index)
+    result = response.results[index]
     kind = result.WhichOneof("result")
     return result.add.value if kind == "add" else result.delete.existed if kind == "delete" else None
 
@@ -170,7 +177,25 @@ class Client:
         request = kv_pb2.WriteRequest(namespace_id=self._scope.namespace_id)
         request.MergeFrom(batch._request)
         response = await self._scope.writer.write(request, self._scope.deadline())
-        return Written(response.version, [_result(result) for result in response.results])
+        return Written(response.version, [_result(request, response, index) for index in range(len(response.results))])
+
+    async def push(
+        self, queue: Data, order_key: Data, body: Data, *, delay: float | None = None, at: datetime | None = None
+    ) -> int:
+        """Adds a job for the Rust workers of a queue, and returns its number. Jobs with the same order key run one at a time.
+
+        The job is due at once, after `delay`, or when the cluster's clock reaches `at`, which needs a time zone.
+        """
+        push = push_op(queue, order_key, body, delay, at)
+        return job_number(push, (await self._scope.apply(kv_pb2.Op(append=push))).version, 0)
+
+    @overload
+    def table(self, name: str) -> Table[Any]: ...
+    @overload
+    def table(self, name: str, *, decode: Callable[[bytes], _T]) -> Table[_T]: ...
+    def table(self, name: str, *, decode: Callable[[bytes], Any] = json.loads) -> Table[Any]:
+        """Returns a reader of a table that Rust programs write. `decode` parses a value, or raises `ValueError`."""
+        return Table(self._scope, name, decode)
 
     async def delete_range(self, start: Data, end: Data) -> int:
         """Deletes the keys in `[start, end)`, and returns their number. Neither bound may be empty.
@@ -262,12 +287,21 @@ class Client:
         lease._renewal.outlives_handle = not release_when_dropped  # No interruption can come between this and the return.
         return lease
 
-    async def lock(self, name: Data, *, ttl: float = 10.0, wait: float | None = None, release_when_dropped: bool = False) -> Lock:
+    async def lock(
+        self,
+        name: Data,
+        *,
+        ttl: float = 10.0,
+        wait: float | None = None,
+        label: str | None = None,
+        release_when_dropped: bool = False,
+    ) -> Lock:
         """Acquires a lock in FIFO order, or raises `LockBusyError` after `wait` seconds. It is not reentrant.
 
+        Operators see the `label`, which is by default the host's name and the process id.
         With `release_when_dropped`, the lock is released once nothing refers to it.
         """
-        lock = Lock(self._scope, encode(name), ttl)
+        lock = Lock(self._scope, encode(name), ttl, label)
         await lock._acquire(wait)
         lock._renewal.outlives_handle = not release_when_dropped  # No interruption can come between this and the return.
         return lock
