@@ -2,6 +2,8 @@
 //! behind the one-time link of `kontiki console`.
 #![allow(clippy::disallowed_types, reason = "a test that connects to the processes that it has started")]
 
+mod recipes;
+
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -11,14 +13,14 @@ use http_body_util::BodyExt as _;
 use kontiki::access::Right;
 use kontiki::console::Console;
 use kontiki::recipes::Lock;
-use kontiki::{Bytes, Node, NodeBuilder, PartitionId, QuotaChange, Secret, WriteBatch};
+use kontiki::{Bytes, Key, NamespaceChange, Node, NodeBuilder, PartitionId, QuotaChange, Secret, Version, WriteBatch};
 use kontiki_tests::processes::{self, Cluster, Cuts, DEADLINE};
 use kontiki_tests::program;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 use tower::ServiceExt as _;
 
@@ -91,7 +93,7 @@ async fn keys_and_values_stay_text() {
     let keys = page(&console, "?page=keys", 200).await;
     let [text, binary] = &links(&keys, "class=\"file\"")[..] else { panic!("two keys are listed: {keys}") };
     let typed = "?page=keys&typed=%22%3E%3Cscript%3E";
-    for link in ["?page=keys", typed, text, "?page=leases", "?page=partitions"] {
+    for link in ["?page=keys", typed, text, "?page=leases", "?page=locks", "?page=partitions"] {
         let shown = page(&console, link, 200).await;
         assert!(shown.contains("&quot;&gt;&lt;script&gt;") && !shown.contains("<script"), "{link}: {shown}");
     }
@@ -135,6 +137,71 @@ async fn listings_have_each_entry_once_across_pages_and_partitions() {
 
     client.create_namespace("other", QuotaChange::default()).await.unwrap().put("only", "v").await.unwrap();
     assert_eq!(listed(&console, "?page=keys&namespace=other").await, ["only"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_value_is_shown_with_its_namespace_its_whole_key_and_indented_json() {
+    let (node, _folder) = node(|builder| builder).await;
+    let shop = node.client().create_namespace("shop", QuotaChange::default()).await.unwrap();
+    let key = "k".repeat(300);
+    shop.put(&key, r#"{"z":1.50,"a":[]}"#).await.unwrap();
+    shop.put(Key::new("orders/").with(47), "").await.unwrap();
+
+    let console = Console::new(shop).with_keys();
+    let shown = page(&console, &format!("?page=value&key={key}"), 200).await;
+    for part in ["namespace shop", &format!(">{key}<"), "{\n  &quot;z&quot;: 1.50,\n  &quot;a&quot;: []\n}"] {
+        assert!(shown.contains(part), "{part} is missing: {shown}");
+    }
+    assert_eq!(links(&page(&console, "?page=keys&key=orders/", 200).await, "class=\"file\"").len(), 1, "47 is no folder");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_key_leads_to_its_history() {
+    let (node, _folder) = node(|builder| builder).await;
+    let client = node.client();
+    for value in ["first", "second"] {
+        client.put("gone", value).await.unwrap();
+        client.delete("gone").await.unwrap();
+    }
+
+    let console = Console::new(client).with_keys();
+    let mut link = links(&page(&console, "?page=keys&typed=gone", 200).await, "class=\"button\"").remove(0);
+    for (status, words) in [(404, "was deleted"), (200, "\nsecond</pre>"), (404, "was deleted"), (200, "\nfirst</pre>")] {
+        let shown = page(&console, &link, status).await;
+        assert!(shown.contains(words), "{shown}");
+        link = links(&shown, "rel=\"prev\"").remove(0);
+    }
+    assert!(links(&page(&console, &link, 404).await, "rel=\"prev\"").is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_cluster_can_be_read_as_of_any_past_time() {
+    let (node, _folder) = node(|builder| builder).await;
+    let client = node.client();
+    client.put("key", "kept").await.unwrap();
+    let later_ms = client.snapshot_version().await.unwrap().ms() + 1;
+    sleep(Duration::from_millis(10)).await;
+
+    let console = Console::new(client).with_keys();
+    let as_of = |name: &str, ms: u64| format!("?page={name}&key=key&at={}", Version::from_ms(ms));
+    assert_eq!(listed(&console, &as_of("keys", later_ms)).await, ["key"]);
+    assert!(page(&console, &as_of("value", later_ms), 200).await.contains("kept"));
+    assert!(page(&console, &as_of("value", later_ms + 86_400_000), 404).await.contains("future"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_etcd_namespace_shows_the_quota_that_counts_its_history() {
+    let (node, _folder) = node(|builder| builder).await;
+    let client = node.client();
+    client.pin_namespace("etcd").await.unwrap();
+    let console = Console::new(client.clone()).with_keys();
+    let shown = page(&console, "?page=namespaces", 200).await;
+    assert!(!shown.contains("pill critical") && !shown.contains("with history"), "{shown}");
+
+    let quotas = QuotaChange::default().total_bytes(1 << 20);
+    client.change_namespace(NamespaceChange::SetQuotas { name: "etcd".to_owned(), quotas }).await.unwrap();
+    let shown = page(&console, "?page=namespaces", 200).await;
+    assert!(shown.contains("of 1.0 MiB") && shown.contains("with history"), "{shown}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -198,6 +265,39 @@ async fn a_mounted_console_answers_only_gets_for_its_own_hosts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_host_serves_the_console_behind_its_own_login() {
+    let (node, _folder) = node(|builder| builder).await;
+    let client = node.client();
+    for user in ["anna", "bo"] {
+        client.put(format!("{user}/note"), format!("written by {user}")).await.unwrap();
+        client.add_user(user, None).await.unwrap();
+        client.grant(user, [Right::Read.on_prefix(format!("{user}/"))]).await.unwrap();
+    }
+
+    let handler = move |request: axum::extract::Request| {
+        let user = request.headers()["x-user"].to_str().expect("a name");
+        let response = Console::new(client.acting_as(user)).with_keys().respond(&request);
+        async move { response.await.map(axum::body::Body::from) }
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    let host =
+        tokio::spawn(axum::serve(listener, Router::new().route("/admin/store", axum::routing::get(handler))).into_future());
+    let get = async |user: &str, link: &str| {
+        exchange(&addr, &format!("GET /admin/store{link}"), &format!("Host: {addr}\r\nX-User: {user}")).await
+    };
+
+    let landing = get("anna", "").await;
+    assert!(get("anna", &links(&landing, "rel=\"stylesheet\"")[0]).await.contains("text/css"));
+    let folder = get("anna", &links(&landing, "class=\"folder\"")[0]).await;
+    let note = &links(&folder, "class=\"file\"")[0];
+    assert!(get("anna", note).await.contains("written by anna"));
+    let refused = get("bo", note).await;
+    assert!(refused.starts_with("HTTP/1.1 403") && !refused.contains("written by"), "{refused}");
+    host.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restricted_user_sees_only_what_it_may() {
     let (node, _folder) = node(|builder| builder.boundaries(["hidden/bound"])).await;
     let client = node.client();
@@ -208,16 +308,20 @@ async fn a_restricted_user_sees_only_what_it_may() {
     client.grant("clerk", [Right::Read.on_prefix("shop/")]).await.unwrap();
 
     let console = Console::new(client.acting_as("clerk")).with_keys();
-    for name in ["overview", "nodes", "partitions", "slow", "keys", "transactions", "audit"] {
+    for name in ["overview", "nodes", "partitions", "slow", "keys&key=hid", "transactions", "audit"] {
         let denied = page(&console, &format!("?page={name}"), 403).await;
         assert!(!denied.contains("hidden/"), "{denied}");
     }
     for name in ["value", "download"] {
         assert!(!page(&console, &format!("?page={name}&key=hidden/key"), 403).await.contains("hidden value"));
     }
-    assert!(!page(&console, "?page=leases", 200).await.contains("hidden"));
-    let offered = links(&page(&console, "?page=keys", 403).await, "class=\"folder\"");
-    assert_eq!(listed(&console, &offered[0]).await, ["key"]);
+    for name in ["leases", "locks"] {
+        assert!(!page(&console, &format!("?page={name}"), 200).await.contains("hidden"));
+    }
+    for landing in ["", "?page=keys"] {
+        let offered = links(&page(&console, landing, 200).await, "class=\"folder\"");
+        assert_eq!(listed(&console, &offered[0]).await, ["key"]);
+    }
     assert!(page(&Console::new(client.clone()).with_keys(), "?page=audit", 200).await.contains("clerk"));
 
     // By default, not even a client with all rights shows what is stored.
@@ -239,8 +343,8 @@ async fn the_port_of_a_node_shows_no_keys() {
     let _held = Lock::new(&client, "hidden/lock").acquire().await.unwrap();
     let server = &cluster.nodes()[0];
     let shown = ["", "overview", "nodes", "partitions", "slow", "namespaces"].map(|name| (name, 200));
-    let absent = ["keys", "value", "download", "leases", "lease", "transactions", "audit"].map(|name| (name, 404));
-    for (name, status) in shown.into_iter().chain(absent) {
+    let absent = "keys value download tables table queues queue locks lock leases lease transactions audit".split(' ');
+    for (name, status) in shown.into_iter().chain(absent.map(|name| (name, 404))) {
         let (code, text) = server.http_get(&format!("/?page={name}&key=hidden/key")).await.unwrap();
         assert!(code == status && text.contains("<nav>") && !text.contains("hidden"), "{name}: {code} {text}");
     }
@@ -278,11 +382,12 @@ async fn a_hanging_node_and_a_lost_majority_are_named_quickly() {
         let deadline = Instant::now() + DEADLINE;
         loop {
             let started = Instant::now();
-            let text = String::from_utf8_lossy(fetch(&console, link).await.body()).into_owned();
+            let response = fetch(&console, link).await;
+            let text = String::from_utf8_lossy(response.body()).into_owned();
             let limit = Duration::from_secs(if link.is_empty() { 2 } else { 4 });
             assert!(started.elapsed() < limit, "{link} took {:?}", started.elapsed());
             if words.iter().all(|word| text.contains(word)) {
-                return;
+                return response;
             }
             assert!(Instant::now() < deadline, "{link} lacks one of {words:?}: {text}");
             sleep(Duration::from_millis(50)).await;
@@ -295,8 +400,10 @@ async fn a_hanging_node_and_a_lost_majority_are_named_quickly() {
     comes_to_say("?page=slow", &["The slow calls of n3 are missing"]).await;
     cluster.node(2).kill().await;
     comes_to_say("", &["no majority: 3 of 3", "n2 does not respond", "n3 does not respond"]).await;
-    comes_to_say("?page=audit", &["cannot serve this page", "no majority"]).await;
-    comes_to_say("?page=value&key=key", &["may be out of date", "kept"]).await;
+    let refused = comes_to_say("?page=audit", &["cannot serve this page", "no majority"]).await;
+    let stale = comes_to_say("?page=value&key=key", &["may be out of date", "kept"]).await;
+    assert!([&refused, &stale].iter().all(|response| response.headers().contains_key("refresh")));
+    assert!(!String::from_utf8_lossy(refused.body()).contains("does not respond:"), "the page quotes network errors");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -29,7 +29,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("kontiki", &["kontiki-server", "kontiki-client", "kontiki-console", "kontiki-recipes", "kontiki-testing", "kontiki-types"]),
     ("kontiki-recipes", &["kontiki-client", "kontiki-types"]),
-    ("kontiki-console", &["kontiki-client", "kontiki-types"]),
+    ("kontiki-console", &["kontiki-client", "kontiki-recipes", "kontiki-types"]),
     ("kontiki-backup", &["kontiki", "kontiki-client", "kontiki-etcd", "kontiki-recipes", "kontiki-tls", "kontiki-types"]),
     (
         "kontiki-cli",

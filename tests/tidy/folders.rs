@@ -40,7 +40,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
-    ("kontiki-console", &["console", "pages", "problems", "health", "listing", "layout", "query", "text"]),
+    ("kontiki-console", &["console", "pages", "problems", "health", "listing", "history", "layout", "query", "text", "clock"]),
     ("kontiki-etcd", &["import", "front", "http", "services", "store", "convert", "error", "host", "pb", "generated"]),
     ("kontiki-observe", &["explain", "stopwatch", "trace"]),
     (

@@ -41,7 +41,7 @@ const SEAMS: &[&str] = &[
     "crates/kontiki-client/src/dial.rs",
     "crates/kontiki-client/src/dial/lookup.rs",
     "crates/kontiki-client/src/options.rs", // draws the seed of a client that was given none
-    "crates/kontiki-console/src/pages/slow.rs", // reads the wall clock to display ages
+    "crates/kontiki-console/src/clock.rs",  // reads the wall clock to display ages
     "crates/kontiki-proto/tests/generated.rs",
     "crates/kontiki-recipes/examples/",
     "crates/kontiki-server/src/base/env/",

@@ -59,8 +59,8 @@ impl Console {
         Self { hosts: self.hosts.iter().cloned().chain(added).collect(), ..self }
     }
 
-    /// Also shows keys and values, partition boundaries, hot keys, leases, locks, transactions and the audit log, in all
-    /// namespaces, as far as the client may see them.
+    /// Also shows keys and values, tables, queues, locks, leases, partition boundaries, hot keys, transactions and the audit
+    /// log, in all namespaces, as far as the client may see them.
     ///
     /// The console has no login, so mount it behind yours. A node's embedded client has all permissions, which
     /// [`Client::acting_as`] restricts.

@@ -6,12 +6,15 @@ use crate::query::{Link, Query};
 use crate::text;
 
 /// The entries of the navigation bar: page name, title, and whether the page reveals stored keys.
-pub(crate) const SECTIONS: [(&str, &str, bool); 9] = [
+pub(crate) const SECTIONS: [(&str, &str, bool); 12] = [
     ("overview", "Overview", false),
     ("nodes", "Nodes", false),
     ("partitions", "Partitions", false),
     ("slow", "Slow calls", false),
     ("keys", "Keys", true),
+    ("tables", "Tables", true),
+    ("queues", "Queues", true),
+    ("locks", "Locks", true),
     ("leases", "Leases", true),
     ("transactions", "Transactions", true),
     ("namespaces", "Namespaces", false),
@@ -53,7 +56,7 @@ pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Ma
             }
             body {
                 header { div {
-                    a.brand href=(query.link("overview")) { img src=(Link::to("icon")) alt=""; "Kontiki" }
+                    a.brand href=(query.link("")) { img src=(Link::to("icon")) alt=""; "Kontiki" }
                     nav {
                         @for (page, title, has_keys) in SECTIONS {
                             @if shows_keys || !has_keys {
@@ -106,6 +109,21 @@ pub(crate) fn tile(label: &str, figure: &str) -> Markup {
 /// Renders a stored key for a table cell, shortened if it is long.
 pub(crate) fn key(key: &[u8]) -> Markup {
     html! { code.key { (text::short(key, 96)) } }
+}
+
+/// Renders a formatted tuple for a table cell, shortened if it is long.
+pub(crate) fn tuple(formatted: &str) -> Markup {
+    html! { code.key { (text::shorten(formatted, 96)) } }
+}
+
+/// Renders the start of a value for a table cell.
+pub(crate) fn preview(value: &[u8], bytes_max: usize) -> Markup {
+    html! { code.value { (text::preview(value, bytes_max)) } }
+}
+
+/// Names the namespace in a heading, if the query has chosen one.
+pub(crate) fn namespace(query: &Query) -> Markup {
+    html! { @if let Some(name) = &query.namespace { small { "namespace " (name) } } }
 }
 
 pub(crate) fn more(link: &Link, label: &str) -> Markup {

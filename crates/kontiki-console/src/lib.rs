@@ -1,5 +1,5 @@
-//! A read-only web console for a Kontiki cluster: problems, nodes, partitions, slow calls, keys, leases, transactions,
-//! namespaces and the audit log. It is rendered on the server, and has no JavaScript.
+//! A read-only web console for a Kontiki cluster: problems, nodes, partitions, slow calls, keys, tables, queues, locks, leases,
+//! transactions, namespaces and the audit log. It is rendered on the server, and has no JavaScript.
 //!
 //! [`Console`] is a `tower` service over the types of the crate `http`, so it does not depend on the version of a web framework.
 //! It has no login, so it shows stored data only with [`Console::with_keys`].
@@ -22,16 +22,20 @@
 //!   problems   what is wrong, in sentences
 //!   health     the status of all nodes, joined with the partition map
 //!   listing    one page of the keys and folders under a prefix
+//!   history    reads at an earlier version, and deletions
 //!   layout     the frame of a page, and the parts that pages share
 //!   query      the query string, and links
 //!   text       keys, sizes and times as text
+//!   clock      the wall clock
 //! ```
 //!
 //! **Invariants:** the query string alone selects a page, and all links are relative, so the console works at any path. Only
 //! `maud` writes markup, and it escapes every key, value and message.
 
+mod clock;
 mod console;
 mod health;
+mod history;
 mod layout;
 mod listing;
 mod pages;

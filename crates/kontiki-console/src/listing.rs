@@ -12,6 +12,8 @@ use futures::stream::FuturesOrdered;
 use kontiki_client::{Client, Error, KeyRange, Page, ReadLevel, Row, ScanOptions, Version, key};
 use tokio::time::Instant;
 
+use crate::text;
+
 const ENTRIES_MAX: usize = 50;
 /// The maximum number of partitions that are read at once.
 const WIDTH_MAX: usize = 64;
@@ -84,7 +86,7 @@ impl Listing {
                 self.next = Some(key);
                 return;
             }
-            let folder = key[prefix.len()..].iter().position(|byte| *byte == b'/').map(|at| key.slice(..=prefix.len() + at));
+            let folder = (prefix.len()..text::path_bytes(&key)).find(|at| key[*at] == b'/').map(|at| key.slice(..=at));
             self.skip_to(prefix, folder.as_ref().map_or_else(|| key::successor(&key), |folder| key::prefix_end(folder)));
             self.entries.push(Entry { version: folder.is_none().then_some(version), key: folder.unwrap_or(key) });
         }

@@ -3,21 +3,25 @@
 mod audit;
 mod keys;
 mod leases;
+mod locks;
+mod names;
 mod namespaces;
 mod nodes;
 mod overview;
 mod partitions;
 mod picture;
+mod queues;
 mod slow;
+mod tables;
 mod transactions;
 mod value;
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE, REFRESH};
 use http::{HeaderValue, Response, StatusCode};
-use kontiki_client::{Client, Error, ErrorKind, ReadLevel};
+use kontiki_client::{Client, Error, ErrorKind};
 use maud::{Markup, html};
 use tokio::time::timeout;
 
@@ -29,8 +33,8 @@ use crate::text;
 
 /// The total time limit for all client calls that one page makes.
 const PAGE_MAX: Duration = Duration::from_secs(4);
-/// The read level for keys whose partition has no leader. It accepts data of any staleness.
-const ANY_AGE: ReadLevel = ReadLevel::BoundedStale { age_ms_max: u64::MAX };
+/// The seconds after which a browser loads the overview, or a page about an outage, again.
+const REFRESH_S: &str = "5";
 
 pub(crate) fn response(status: StatusCode, content_type: &'static str, body: Bytes) -> Response<Bytes> {
     let mut response = Response::new(body);
@@ -46,6 +50,9 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
         "icon" => return response(StatusCode::OK, "image/svg+xml", include_str!("icon.svg").into()),
         "" => "overview",
         "value" | "download" => "keys",
+        "table" => "tables",
+        "queue" => "queues",
+        "lock" => "locks",
         "lease" => "leases",
         page => page,
     };
@@ -66,6 +73,7 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
 
     match answer {
         Ok(PageContent::Page(content)) => framed(StatusCode::OK, content),
+        Ok(PageContent::Refreshing(content)) => refreshing(framed(StatusCode::OK, content)),
         Ok(PageContent::Missing(content)) => framed(StatusCode::NOT_FOUND, content),
         Ok(PageContent::File(value)) => {
             let mut file = response(StatusCode::OK, "application/octet-stream", value);
@@ -74,32 +82,60 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
             file.headers_mut().insert(CONTENT_DISPOSITION, header.unwrap_or(HeaderValue::from_static("attachment")));
             file
         }
+        Err(error) if error.kind() == ErrorKind::Unavailable => {
+            refreshing(framed(StatusCode::SERVICE_UNAVAILABLE, outage(client, shows_keys, &error).await))
+        }
         Err(error) => {
-            let (status, notice) = explained(&error);
-            let context = match error.kind() {
-                ErrorKind::Denied if section == "keys" => keys::readable(client).await,
-                ErrorKind::Unavailable => match Health::survey(client, shows_keys).await {
-                    Ok(health) => Problems::of(&health).render(),
-                    Err(_) => html! {},
-                },
+            let form = match query.page.as_str() {
+                "keys" | "value" | "download" => keys::form(&query),
+                "tables" | "queues" | "locks" => names::form(&query),
                 _ => html! {},
             };
-            framed(status, html! { @if section == "keys" { (keys::form(&query)) } (notice) (context) })
+            let readable = if shows_keys && error.kind() == ErrorKind::Denied { keys::readable(client).await } else { None };
+            let has_chosen = !query.key.is_empty() || !matches!(query.page.as_str(), "" | "keys" | "tables" | "queues");
+            match readable {
+                // A user who has asked for nothing in particular is shown the way, and no refusal.
+                Some(readable) if !has_chosen => framed(StatusCode::OK, html! { (form) (readable) }),
+                readable => {
+                    let (status, notice) = explained(&error);
+                    framed(status, html! { (form) (notice) (readable.unwrap_or_default()) })
+                }
+            }
         }
     }
 }
 
+fn refreshing(mut response: Response<Bytes>) -> Response<Bytes> {
+    response.headers_mut().insert(REFRESH, HeaderValue::from_static(REFRESH_S));
+    response
+}
+
 enum PageContent {
     Page(Markup),
-    /// A page about a key or a lease that does not exist.
+    /// A page that the browser loads again by itself.
+    Refreshing(Markup),
+    /// A page about something that does not exist.
     Missing(Markup),
     File(Bytes),
 }
 
+impl PageContent {
+    fn refreshing_if(condition: bool, content: Markup) -> Self {
+        if condition { Self::Refreshing(content) } else { Self::Page(content) }
+    }
+}
+
 async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<PageContent, Error> {
     Ok(PageContent::Page(match query.page.as_str() {
-        "keys" => keys::page(&in_namespace(client, query).await?, query).await?,
-        "value" | "download" => return value::page(&in_namespace(client, query).await?, query).await,
+        "keys" => return keys::page(&in_namespace(client, query).await?, query).await,
+        "value" => return value::page(&in_namespace(client, query).await?, query).await,
+        "download" => return value::download(&in_namespace(client, query).await?, query).await,
+        "tables" => tables::list(&in_namespace(client, query).await?, query).await?,
+        "table" => return tables::one(&in_namespace(client, query).await?, query).await,
+        "queues" => queues::list(&in_namespace(client, query).await?, query).await?,
+        "queue" => return queues::one(&in_namespace(client, query).await?, query).await,
+        "locks" => locks::list(&in_namespace(client, query).await?, query).await?,
+        "lock" => return locks::one(&in_namespace(client, query).await?, query).await,
         "leases" => leases::list(&in_namespace(client, query).await?, query).await?,
         "lease" => return leases::one(&in_namespace(client, query).await?, query).await,
         "transactions" => transactions::page(client).await?,
@@ -108,11 +144,12 @@ async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<Page
         "audit" => audit::page(client, query).await?,
         page => {
             let health = Health::survey(client, shows_keys).await?;
-            match page {
-                "nodes" => nodes::page(&health),
-                "partitions" => partitions::page(&health, shows_keys),
-                _ => overview::page(&health),
-            }
+            let has_problems = !Problems::of(&health).are_harmless();
+            return Ok(match page {
+                "nodes" => PageContent::refreshing_if(has_problems, nodes::page(&health)),
+                "partitions" => PageContent::refreshing_if(has_problems, partitions::page(&health, shows_keys)),
+                _ => PageContent::Refreshing(overview::page(&health)),
+            });
         }
     }))
 }
@@ -135,9 +172,17 @@ fn explained(error: &Error) -> (StatusCode, Markup) {
     (status, layout::notice(tone, title, &error.to_string()))
 }
 
-/// Returns whether a read of the newest data failed in a way that a stale read may avoid.
-fn may_read_stale(query: &Query, error: &Error) -> bool {
-    query.at.is_none() && error.kind() == ErrorKind::Unavailable
+/// Explains why the cluster has not answered. The error of the call is shown only if no problem of the cluster does that.
+async fn outage(client: &Client, shows_keys: bool, error: &Error) -> Markup {
+    let problems = Health::survey(client, shows_keys).await.ok().map(|health| Problems::of(&health));
+    let problems = problems.filter(|problems| !problems.are_harmless());
+    let is_explained = problems.as_ref().is_some_and(Problems::are_critical);
+    let detail = if is_explained { String::new() } else { error.to_string() };
+    html! {
+        (layout::notice(Tone::Critical, "The cluster cannot serve this page now", &detail))
+        @if let Some(problems) = &problems { (problems.render_briefly()) }
+        p.muted { "This page tries again every " (REFRESH_S) " s." }
+    }
 }
 
 fn stale_notice(age_ms: u64) -> Markup {

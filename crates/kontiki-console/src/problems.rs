@@ -1,10 +1,12 @@
 //! Shows the cluster's list of problems.
 
 use kontiki_client::{Problem, Severity};
+use kontiki_types::problem::code;
 use maud::{Markup, html};
 
 use crate::health::Health;
 use crate::layout::{self, Tone};
+use crate::query::Link;
 
 pub(crate) struct Problems(Vec<Problem>);
 
@@ -18,12 +20,48 @@ impl Problems {
         self.0.iter().all(|problem| problem.severity == Severity::Note)
     }
 
-    pub(crate) fn render(&self) -> Markup {
-        html! { @for problem in &self.0 {
-            @let tone = match problem.severity { Severity::Note => Tone::Note, Severity::Warning => Tone::Warning, _ => Tone::Critical };
-            (layout::notice(tone, &problem.summary, &format!("What to do: {}. Code: {}", problem.remedy, problem.code)))
-        } }
+    pub(crate) fn are_critical(&self) -> bool {
+        self.0.iter().any(|problem| problem.severity == Severity::Critical)
     }
+
+    pub(crate) fn render(&self) -> Markup {
+        html! { @for problem in &self.0 { (notice(problem, &problem.summary)) } }
+    }
+
+    /// Renders the critical problems, and only names the others, most of which follow from those. Without a critical problem, it
+    /// renders all in full.
+    pub(crate) fn render_briefly(&self) -> Markup {
+        let (critical, others): (Vec<_>, Vec<_>) = self.0.iter().partition(|problem| problem.severity == Severity::Critical);
+        if critical.is_empty() {
+            return self.render();
+        }
+
+        let others: Vec<_> = others.into_iter().map(headline).collect();
+        html! {
+            @for problem in &critical { (notice(problem, headline(problem))) }
+            p.muted {
+                @if !others.is_empty() { "Also: " (others.join(" · ")) ". " }
+                a href=(Link::to("nodes")) { "All problems in full" }
+            }
+        }
+    }
+}
+
+/// Returns the summary, without the network error of a node that is down.
+fn headline(problem: &Problem) -> &str {
+    match problem.summary.split_once(": ") {
+        Some((headline, _)) if problem.code == code::NODE_DOWN => headline,
+        _ => &problem.summary,
+    }
+}
+
+fn notice(problem: &Problem, title: &str) -> Markup {
+    let tone = match problem.severity {
+        Severity::Note => Tone::Note,
+        Severity::Warning => Tone::Warning,
+        _ => Tone::Critical,
+    };
+    layout::notice(tone, title, &format!("What to do: {}. Code: {}", problem.remedy, problem.code))
 }
 
 #[cfg(test)]

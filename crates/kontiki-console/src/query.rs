@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
-use kontiki_client::{LeaseId, Version};
+use kontiki_client::{LeaseId, Version, key};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use crate::text;
@@ -17,9 +17,9 @@ pub(crate) struct Query {
     pub(crate) page: String,
     /// The name of a namespace. `None` means the namespace of the console's client.
     pub(crate) namespace: Option<String>,
-    /// A key or a prefix. Links pass its bytes in the parameter `key`, and forms pass its escaped text in the parameter `typed`.
+    /// A key, a prefix or a name. Links pass its bytes in the parameter `key`, and forms pass its escaped text in `typed`.
     pub(crate) key: Bytes,
-    /// The key at which a listing continues, without the listed prefix.
+    /// Where a list continues. For keys, it is the next key without the listed prefix. Otherwise it is the last one shown.
     pub(crate) from: Bytes,
     /// The version at which keys are read. `None` means the newest.
     pub(crate) at: Option<Version>,
@@ -27,6 +27,13 @@ pub(crate) struct Query {
     pub(crate) lease: LeaseId,
     /// The page shows only audit log rows with a number below this one.
     pub(crate) before: Option<u64>,
+    /// The index through which the rows of a table are read.
+    pub(crate) index: Option<String>,
+    /// The first elements of the rows' keys or indexed values, as they were typed.
+    pub(crate) find: Option<String>,
+    pub(crate) is_descending: bool,
+    /// The state of the jobs to show.
+    pub(crate) state: Option<String>,
 }
 
 impl Query {
@@ -46,9 +53,13 @@ impl Query {
         let wrong = |what: &str| format!("`{}` is not {what}", text::short(&bytes, 64));
         match name {
             "key" => self.key = bytes.into(),
-            "typed" => self.key = text::unescape(&bytes).into(),
+            "typed" => self.key = key::unescape(&bytes).into(),
             "from" => self.from = bytes.into(),
             _ if word.is_empty() => {}
+            "index" => self.index = Some(String::from_utf8_lossy(&bytes).into_owned()),
+            "find" => self.find = Some(word),
+            "order" => self.is_descending = word == "descending",
+            "state" => self.state = Some(word),
             "page" => self.page = word,
             "namespace" => self.namespace = Some(word),
             "at" => {
@@ -77,6 +88,14 @@ impl Query {
             Some(version) => link.at(version),
             None => link,
         }
+    }
+
+    /// Returns a link to the first page of the same rows of a table.
+    pub(crate) fn link_to_rows(&self) -> Link {
+        let order = self.is_descending.then_some("descending");
+        let parameters = [("index", self.index.as_deref()), ("find", self.find.as_deref()), ("order", order)];
+        let table = self.link("table").with("key", &self.key);
+        parameters.into_iter().fold(table, |link, (name, value)| link.with(name, value.unwrap_or_default().as_bytes()))
     }
 }
 

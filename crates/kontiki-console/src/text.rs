@@ -1,67 +1,99 @@
 //! Keys, values, sizes and times as text. Nothing here produces markup.
 
 use std::fmt::Write as _;
+use std::str::Chars;
 use std::time::{Duration, UNIX_EPOCH};
 
-use kontiki_client::Version;
+use kontiki_client::{Version, key};
+use kontiki_recipes::inspect::TableKey;
+use serde::de::IgnoredAny;
 
 /// A version whose time is earlier than this is not a timestamp, but a revision of an etcd-compatible namespace.
 const YEAR_2001_MS: u64 = 978_307_200_000;
 /// The first time that RFC 3339 cannot express.
 const YEAR_10000_MS: u64 = 253_402_300_800_000;
+/// The depth beyond which JSON is indented no further, so that the text grows in proportion to the value.
+const INDENTS_MAX: usize = 16;
 
-/// Returns whether a character is invisible, or changes how its neighbours are displayed.
-fn is_hidden(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+/// Formats a key, and shortens it as [`shorten`] does.
+pub(crate) fn short(key: &[u8], characters_max: usize) -> String {
+    shorten(&key::escape(key), characters_max)
 }
 
-/// Formats a key. Visible UTF-8 stays as it is, a backslash is doubled, and all other bytes appear as `\xNN`.
-pub(crate) fn escape(key: &[u8]) -> String {
-    let mut text = String::with_capacity(key.len());
-    let as_hex = |text: &mut String, bytes: &[u8]| {
-        for byte in bytes {
-            let _ = write!(text, "\\x{byte:02x}");
-        }
+/// Shortens a long text in the middle, because neighbouring keys differ at their ends.
+pub(crate) fn shorten(text: &str, characters_max: usize) -> String {
+    let count = text.chars().count();
+    let half = characters_max / 2;
+    if count <= characters_max {
+        return text.to_owned();
+    }
+    text.chars().take(half).chain(['…']).chain(text.chars().skip(count - half)).collect()
+}
+
+/// Returns the length of the part of a key that can have folders. A `/` in a tuple or in other binary data is no separator.
+pub(crate) fn path_bytes(key: &[u8]) -> usize {
+    let before_tuple = key.len() - TableKey::parse(key).map_or(0, |parsed| parsed.tuple.len());
+    key[..before_tuple].iter().position(u8::is_ascii_control).unwrap_or(before_tuple)
+}
+
+/// Returns the start of a text, with at most `bytes_max` bytes.
+pub(crate) fn start_of(text: &str, bytes_max: usize) -> &str {
+    &text[..(0..=text.len().min(bytes_max)).rfind(|end| text.is_char_boundary(*end)).unwrap_or_default()]
+}
+
+/// Formats the start of a value: as it is if it is text, and otherwise like a key.
+pub(crate) fn preview(value: &[u8], bytes_max: usize) -> String {
+    let start = match as_text(value) {
+        Some(text) => start_of(text, bytes_max).to_owned(),
+        None => key::escape(&value[..value.len().min(bytes_max)]),
     };
-    for chunk in key.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character {
-                '\\' => text.push_str("\\\\"),
-                _ if is_hidden(character) => as_hex(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes()),
-                _ => text.push(character),
-            }
+    if value.len() > bytes_max { start + "…" } else { start }
+}
+
+pub(crate) fn is_json(text: &str) -> bool {
+    serde_json::from_str::<IgnoredAny>(text).is_ok()
+}
+
+/// Indents JSON, or its start. Only the space between tokens changes. A parser would round numbers and reorder fields.
+pub(crate) fn indent_json(json: &str) -> String {
+    let mut text = String::with_capacity(2 * json.len());
+    let mut depth = 0_usize;
+    let mut previous = ' ';
+    let mut characters = json.chars();
+    while let Some(character) = characters.next() {
+        if character.is_ascii_whitespace() {
+            continue;
         }
-        as_hex(&mut text, chunk.invalid());
+
+        let has_opened = matches!(previous, '{' | '[');
+        let closes = matches!(character, '}' | ']');
+        depth = (depth + usize::from(has_opened)).saturating_sub(usize::from(closes));
+        if has_opened != closes || previous == ',' {
+            text.push('\n');
+            text.push_str(&"  ".repeat(depth.min(INDENTS_MAX)));
+        } else if previous == ':' {
+            text.push(' ');
+        }
+
+        text.push(character);
+        previous = character;
+        if character == '"' {
+            copy_string(&mut characters, &mut text);
+        }
     }
     text
 }
 
-/// The inverse of [`escape`]. A backslash that starts no escape stands for itself.
-pub(crate) fn unescape(mut text: &[u8]) -> Vec<u8> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
-    let mut key = Vec::with_capacity(text.len());
-    while let Some(first) = text.first() {
-        let (byte, length) = match text {
-            [b'\\', b'\\', ..] => (b'\\', 2),
-            [b'\\', b'x', high, low, ..] => digit(high).zip(digit(low)).map_or((b'\\', 1), |(high, low)| (high * 16 + low, 4)),
-            _ => (*first, 1),
-        };
-        key.push(byte);
-        text = &text[length..];
+/// Copies the rest of a JSON string, with its closing quote.
+fn copy_string(characters: &mut Chars<'_>, text: &mut String) {
+    while let Some(character) = characters.next() {
+        text.push(character);
+        match character {
+            '\\' => text.extend(characters.next()),
+            '"' => return,
+            _ => {}
+        }
     }
-    key
-}
-
-/// Like [`escape`], but shortens a long key in the middle, because neighbouring keys differ at their ends.
-pub(crate) fn short(key: &[u8], characters_max: usize) -> String {
-    let text = escape(key);
-    let count = text.chars().count();
-    let half = characters_max / 2;
-    if count <= characters_max {
-        return text;
-    }
-    text.chars().take(half).chain(['…']).chain(text.chars().skip(count - half)).collect()
 }
 
 /// Returns a value as text, unless it is binary or has characters that make a browser reorder the text.
@@ -83,6 +115,11 @@ pub(crate) fn hex_dump(bytes: &[u8]) -> String {
         let _ = writeln!(text, "{:06x}  {:<47}  {ascii}", number * 16, hex.join(" "));
     }
     text
+}
+
+/// Formats a count, which may have stopped early.
+pub(crate) fn count(count: u64, is_lower_bound: bool) -> String {
+    format!("{count}{}", if is_lower_bound { "+" } else { "" })
 }
 
 pub(crate) fn size(bytes: u64) -> String {
@@ -117,13 +154,20 @@ pub(crate) fn time(ms: u64) -> String {
     humantime::format_rfc3339_seconds(at).to_string().replace('T', " ").replace('Z', "")
 }
 
+pub(crate) fn is_time(version: Version) -> bool {
+    version.ms() >= YEAR_2001_MS
+}
+
 /// Formats the time at which a version was written, if the version is a timestamp.
 pub(crate) fn time_of(version: Version) -> String {
-    if version.ms() < YEAR_2001_MS { "–".to_owned() } else { time(version.ms()) }
+    if is_time(version) { time(version.ms()) } else { "–".to_owned() }
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
@@ -133,11 +177,36 @@ mod tests {
     }
 
     #[test]
-    fn a_key_can_be_typed_as_it_is_shown() {
-        let key = ["é/\\x41\n\u{202e}".as_bytes(), b"\xff"].concat();
-        assert_eq!(escape(&key), r"é/\\x41\x0a\xe2\x80\xae\xff");
-        assert_eq!(unescape(escape(&key).as_bytes()), key);
-        assert_eq!(unescape(br"C:\xyz\"), br"C:\xyz\");
+    fn long_texts_are_cut_between_characters() {
         assert_eq!(short("äbcdefgh".as_bytes(), 4), "äb…gh");
+        assert_eq!(preview("aäb".as_bytes(), 2), "a…");
+        assert_eq!(preview(b"\xffab", 2), r"\xffa…");
+    }
+
+    #[test]
+    fn indenting_keeps_numbers_and_the_order_of_fields() {
+        let indented = indent_json(r#"{"z":1.50,"a":[340282366920938463463374607431768211455]}"#);
+        assert_eq!(indented, "{\n  \"z\": 1.50,\n  \"a\": [\n    340282366920938463463374607431768211455\n  ]\n}");
+        assert!(indent_json(&"[".repeat(10_000)).len() < 400_000);
+    }
+
+    fn any_json() -> impl Strategy<Value = Value> {
+        let text = r#"[a \\"\[\]{}:,é]{0,6}"#;
+        let leaves = prop_oneof![any::<i64>().prop_map(|number| json!(number)), text.prop_map(|text| json!(text))];
+        leaves.prop_recursive(4, 24, 3, move |inner| {
+            prop_oneof![
+                prop::collection::vec(inner.clone(), 0..3).prop_map(|items| json!(items)),
+                prop::collection::btree_map(text, inner, 0..3).prop_map(|fields| json!(fields)),
+            ]
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn json_is_indented_as_the_library_does_it(value in any_json()) {
+            let pretty = serde_json::to_string_pretty(&value).unwrap();
+            prop_assert_eq!(&indent_json(&value.to_string()), &pretty);
+            prop_assert_eq!(&indent_json(&pretty), &pretty);
+        }
     }
 }

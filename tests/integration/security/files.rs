@@ -311,3 +311,38 @@ async fn wrong_credentials_are_named_and_never_repeated() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_browsers_certificate_opens_the_console_for_no_other_site() {
+    let mut cluster = Cluster::prepare(1, Cuts::Even(1));
+    let folder = cluster.folder().to_owned();
+    let http = free_addr();
+    let issue = "authority ca; issue n1 ca 99 $host; issue root ca 99; issue ann ca 99 extendedKeyUsage=clientAuth";
+    shell(&cluster, issue).await.expect_ok();
+    give_files(cluster.node(1), &folder, "n1");
+    cluster.node(1).set("--http", &http);
+    cluster.start_all();
+    until("it serves", async || shell(&cluster, "as root status").await.code == Some(0)).await;
+
+    let browse = async |options: &str| {
+        let command =
+            format!("curl -sS --noproxy '*' -w '%{{http_code}}' --cacert ca.crt {options} 'https://{http}/?page=nodes'");
+        shell(&cluster, &command).await.expect_ok()
+    };
+    let ann = "--cert ann.crt --key ann.key";
+    shell(&cluster, "as root user add ann --no-token").await.expect_ok();
+    assert!(browse("").await.ends_with("401") && browse(ann).await.ends_with("403"));
+
+    shell(&cluster, "as root user grant ann observe").await.expect_ok();
+    for (site, mode, destination, status) in [
+        ("none", "navigate", "document", "200"),
+        ("same-origin", "navigate", "document", "200"),
+        ("cross-site", "navigate", "document", "200"),
+        ("cross-site", "navigate", "iframe", "403"),
+        ("cross-site", "cors", "empty", "403"),
+    ] {
+        let headers = format!("-H 'Sec-Fetch-Site: {site}' -H 'Sec-Fetch-Mode: {mode}' -H 'Sec-Fetch-Dest: {destination}'");
+        let answer = browse(&format!("{ann} {headers}")).await;
+        assert!(answer.ends_with(status) && answer.contains("<nav>") == (status == "200"), "{headers}: {answer}");
+    }
+}

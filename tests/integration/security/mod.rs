@@ -123,7 +123,7 @@ fn channel_to(addr: &str, credentials: &Credentials) -> Channel {
 }
 
 /// Polls until `is_so` returns true.
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
     let asking = async {
         while !is_so().await {
             sleep(Duration::from_millis(20)).await;

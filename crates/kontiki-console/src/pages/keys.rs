@@ -1,38 +1,41 @@
 //! The keys under a prefix, folder by folder and page by page.
 
+use std::collections::BTreeSet;
+
 use kontiki_client::access::Right;
 use kontiki_client::namespace::Selection;
-use kontiki_client::{Client, Error, ErrorKind, ReadLevel};
+use kontiki_client::{Client, Error, ErrorKind, ReadLevel, key};
+use kontiki_recipes::inspect::{TableKey, format_tuple};
 use maud::{Markup, html};
 
-use super::{ANY_AGE, may_read_stale, stale_notice};
+use super::{PageContent, stale_notice};
 use crate::listing::{Entry, Listing};
 use crate::query::{Link, Query};
-use crate::{layout, text};
+use crate::{history, layout, text};
 
 /// The maximum number of folders in the breadcrumb path above a listing.
 const CRUMBS_MAX: usize = 12;
 
-pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error> {
+pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, Error> {
     if client.map().partitions.is_empty() {
         client.refresh_map().await?;
     }
 
-    let level = query.at.map_or(ReadLevel::Linearizable, ReadLevel::Snapshot);
-    let (listing, is_stale) = match Listing::read(client, &query.key, &query.from, &level).await {
-        Err(error) if may_read_stale(query, &error) => {
-            (Listing::read(client, &query.key, &query.from, &ANY_AGE).await.map_err(|_| error)?, true)
-        }
+    let read = |level: ReadLevel| async move { Listing::read(client, &query.key, &query.from, &level).await };
+    let (listing, is_stale) = match history::read_as_of(client, query.at, read).await {
         // Replace the node's error message. That message names the range of one internal scan, whose bounds the caller may not
         // know.
         Err(error) if error.kind() == ErrorKind::Denied => {
             let why = "listing needs valid credentials, and the right to read every key with this prefix";
             return Err(Error::new(ErrorKind::Denied, why));
         }
-        listing => (listing?, false),
+        listing => listing?,
     };
 
-    Ok(html! {
+    // A deleted key is in no listing, but its name can be entered as the prefix.
+    let is_listed = listing.entries.first().is_some_and(|entry| entry.key == query.key);
+    let may_be_deleted = !query.key.is_empty() && !is_listed && (listing.entries.is_empty() || !query.key.ends_with(b"/"));
+    let content = html! {
         h1 { "Keys" }
         (form(query))
         @if is_stale { (stale_notice(listing.age_ms)) }
@@ -49,21 +52,27 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error
         @if let Some(next) = &listing.next {
             (layout::more(&query.link_to_key("keys", &query.key).with("from", &next[query.key.len()..]), "Next page"))
         }
-    })
+        @if may_be_deleted && query.from.is_empty() {
+            p.actions { a.button href=(query.link_to_key("value", &query.key)) { "Look for a deleted key of this name" } }
+        }
+    };
+    Ok(PageContent::refreshing_if(is_stale, content))
 }
 
 fn row(query: &Query, entry: &Entry) -> Markup {
     // Show each key relative to the listed folder. A key that equals the folder's prefix is shown in full.
-    let folder_bytes = query.key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+    let folder_bytes = query.key[..text::path_bytes(&query.key)].iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
     let name = if entry.key.len() == folder_bytes { &entry.key[..] } else { &entry.key[folder_bytes..] };
+    let tuple = TableKey::parse(&entry.key).map(|parsed| parsed.tuple).filter(|tuple| !tuple.is_empty());
+    let name = tuple.map_or_else(|| layout::key(name), |tuple| layout::tuple(&format_tuple(tuple)));
     html! {
         tr {
             @if let Some(version) = entry.version {
-                td.wide { a.file href=(query.link_to_key("value", &entry.key)) { (layout::key(name)) } }
+                td.wide { a.file href=(query.link_to_key("value", &entry.key)) { (name) } }
                 td.muted { (text::time_of(version)) }
                 td.number.muted { (version) }
             } @else {
-                td.wide colspan="3" { a.folder href=(query.link_to_key("keys", &entry.key)) { (layout::key(name)) } }
+                td.wide colspan="3" { a.folder href=(query.link_to_key("keys", &entry.key)) { (name) } }
             }
         }
     }
@@ -75,7 +84,7 @@ pub(super) fn form(query: &Query) -> Markup {
             input type="hidden" name="page" value="keys";
             label.wide {
                 "Prefix"
-                input name="typed" value=(text::escape(&query.key)) placeholder="user/ or \\x00\\xff" spellcheck="false";
+                input name="typed" value=(key::escape(&query.key)) placeholder="user/ or \\x00\\xff" spellcheck="false";
             }
             label { "Namespace" input name="namespace" value=[query.namespace.as_ref()] spellcheck="false"; }
             label { "As of" input name="at" value=[query.at] placeholder="version or time" spellcheck="false"; }
@@ -88,7 +97,7 @@ pub(super) fn form(query: &Query) -> Markup {
 pub(super) fn path(query: &Query) -> Markup {
     let key = &query.key[..];
     let mut offsets = vec![0];
-    offsets.extend((1..key.len()).filter(|end| key[end - 1] == b'/').take(CRUMBS_MAX));
+    offsets.extend((1..key.len().min(text::path_bytes(key) + 1)).filter(|end| key[end - 1] == b'/').take(CRUMBS_MAX));
     html! {
         p.path {
             a href=(query.link_to_key("keys", b"")) { "All keys" }
@@ -100,16 +109,19 @@ pub(super) fn path(query: &Query) -> Markup {
     }
 }
 
-/// Lists the prefixes that the caller may read, as a hint for a user who was denied a listing. It is only a hint, so an error
-/// yields empty markup.
-pub(super) async fn readable(client: &Client) -> Markup {
-    let (Ok(users), Ok(list)) = (client.users().await, client.list_namespaces(Selection::All).await) else { return html! {} };
+/// Lists the prefixes that the caller may read, as a hint for a user who was denied a listing. Returns `None` if there is
+/// none, or after an error.
+pub(super) async fn readable(client: &Client) -> Option<Markup> {
+    let users = client.users().await.ok()?;
+    let list = client.list_namespaces(Selection::All).await.ok()?;
     let grants = users.users.values().flat_map(|user| &user.grants);
-    let places = grants.filter(|grant| matches!(grant.right(), Right::Read | Right::Admin)).filter_map(|grant| {
-        let namespace = list.namespaces.iter().find(|namespace| Some(namespace.id) == grant.namespace())?;
-        Some((&namespace.name, grant.prefix()?))
-    });
-    let places: Vec<_> = places.collect();
+    let mut places = BTreeSet::new();
+    for grant in grants.filter(|grant| matches!(grant.right(), Right::Read | Right::Admin)) {
+        let granted = list.namespaces.iter().filter(|namespace| grant.namespace().is_none_or(|id| id == namespace.id));
+        let in_use = granted.filter(|namespace| namespace.gone_at_ms.is_none());
+        places.extend(in_use.map(|namespace| (&namespace.name, grant.prefix().cloned().unwrap_or_default())));
+    }
+
     let rows = html! {
         @for (name, prefix) in &places {
             tr {
@@ -119,8 +131,11 @@ pub(super) async fn readable(client: &Client) -> Markup {
                         @if prefix.is_empty() { "All keys" } @else { (layout::key(prefix)) }
                     }
                 }
+                @for (page, title) in [("tables", "Tables"), ("queues", "Queues"), ("locks", "Locks")] {
+                    td { a href=(Link::to(page).with("namespace", name.as_bytes()).with("key", prefix)) { (title) } }
+                }
             }
         }
     };
-    html! { @if !places.is_empty() { h2 { "What you may read" } (layout::table(&["Namespace", "Prefix"], rows)) } }
+    (!places.is_empty()).then(|| html! { h2 { "What you may read" } (layout::table(&["Namespace", "Prefix", "", "", ""], rows)) })
 }

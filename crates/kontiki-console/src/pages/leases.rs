@@ -1,12 +1,6 @@
-//! Leases, and the locks and elections that are built on them.
+//! The leases, and the keys of one lease.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
-use futures::StreamExt as _;
-use futures::future::join_all;
-use kontiki_client::{Client, Error, LeaseStatus, ScanOptions, Version};
-use kontiki_types::key::LOCK_MARKER;
+use kontiki_client::{Client, Error};
 use kontiki_types::lease::{Listing, page_of};
 use maud::{Markup, html};
 
@@ -15,7 +9,7 @@ use crate::layout::{self, Tone};
 use crate::query::Query;
 use crate::text;
 
-/// The maximum number of rows in each table: of leases, of locks, and of the keys of one lease.
+/// The maximum number of rows in each table: of leases, and of the keys of one lease.
 const ROWS_MAX: usize = 100;
 
 pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error> {
@@ -25,12 +19,6 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
     leases.retain(|lease| lease.ttl_ms > 0);
 
     let next = leases.get(ROWS_MAX).map(|lease| lease.id.0).or(after);
-    let locks = if query.lease.0 == 0 {
-        locks(client, query, &leases, is_full).await
-    } else {
-        html! {}
-    };
-
     let rows = html! {
         @for lease in leases.iter().take(ROWS_MAX) {
             tr {
@@ -43,9 +31,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
         }
     };
     Ok(html! {
-        h1 { "Leases and locks" @if let Some(name) = &query.namespace { small { "namespace " (name) } } }
-        (locks)
-        h2 { "Leases" }
+        h1 { "Leases" (layout::namespace(query)) }
         @if leases.is_empty() {
             (layout::empty("There are no leases that you may see."))
         } @else {
@@ -55,51 +41,6 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
             (layout::more(&query.link("leases").with("lease", format!("{next:x}").as_bytes()), "Next page"))
         }
     })
-}
-
-/// Lists the locks that the leases belong to, those with the most candidates first.
-async fn locks(client: &Client, query: &Query, leases: &[LeaseStatus], are_more: bool) -> Markup {
-    let mut candidates = BTreeMap::<Bytes, u64>::new();
-    for lease in leases.iter().filter(|lease| lease.at.ends_with(LOCK_MARKER.as_bytes()) && lease.key_count > 0) {
-        *candidates.entry(lease.at.clone()).or_default() += 1;
-    }
-
-    let mut locks: Vec<_> = candidates.into_iter().collect();
-    locks.sort_by_key(|(_, candidates)| std::cmp::Reverse(*candidates));
-    let are_more = are_more || locks.len() > ROWS_MAX;
-    locks.truncate(ROWS_MAX);
-
-    let holders: Vec<_> = locks.iter().map(|(prefix, _)| holder(client, prefix.clone())).collect();
-    let holders = join_all(holders).await;
-    let rows = html! {
-        @for ((prefix, candidates), holder) in locks.iter().zip(holders) {
-            tr {
-                td.wide {
-                    a href=(query.link("keys").with("key", prefix)) { (layout::key(&prefix[..prefix.len() - LOCK_MARKER.len()])) }
-                }
-                td.number { (candidates - 1) }
-                td { (holder.map_or_else(|| "–".to_owned(), text::time_of)) }
-                td.number { (holder.map_or_else(|| "–".to_owned(), |version| version.to_string())) }
-            }
-        }
-    };
-
-    html! {
-        h2 { "Locks and elections" }
-        @if are_more { p.muted { "There are too many leases for one page, so locks and waiters may be missing here." } }
-        @if locks.is_empty() {
-            (layout::empty("There are no locks that you may see."))
-        } @else {
-            (layout::table(&["Name", ">Waiting", "Holder queued at", ">Fencing token"], rows))
-        }
-    }
-}
-
-/// Returns the version of the first entry in a lock's wait queue, which is the holder's. Returns `None` if the first page of the
-/// scan is empty or fails.
-async fn holder(client: &Client, prefix: Bytes) -> Option<Version> {
-    let page = client.scan_pages(ScanOptions::prefix(prefix).keys_only().limit(1)).next().await?.ok()?;
-    Some(page.rows.first()?.version)
 }
 
 pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, Error> {

@@ -39,8 +39,9 @@ fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Markup 
     let (tone, state) = match namespace.gone_at_ms {
         Some(_) if namespace.is_reserved() => (Tone::Note, "being created".to_owned()),
         Some(at_ms) => (Tone::Warning, format!("deleted, kept until {}", text::time(at_ms))),
-        None if usage.is_some_and(|usage| usage.bytes >= quotas.bytes || usage.total_bytes >= quotas.total_bytes) => {
-            (Tone::Critical, "full".to_owned())
+        None if usage.is_some_and(|usage| usage.bytes >= quotas.bytes) => (Tone::Critical, "full".to_owned()),
+        None if usage.is_some_and(|usage| usage.total_bytes >= quotas.total_bytes) => {
+            (Tone::Critical, "history fills its quota".to_owned())
         }
         None => (Tone::Good, "in use".to_owned()),
     };
@@ -59,6 +60,11 @@ fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Markup 
             td.number {
                 @if usage.is_some_and(|usage| usage.is_size_unverified) { "~" }
                 (share(usage.map(|usage| usage.bytes), quotas.bytes, text::size))
+                @if quotas.total_bytes != Quotas::UNLIMITED {
+                    br;
+                    (share(usage.map(|usage| usage.total_bytes), quotas.total_bytes, text::size))
+                    span.muted { " with history" }
+                }
             }
             td.number { (share(usage.map(|usage| usage.reads), quotas.reads, |rate| rate.to_string())) }
             td.number { (share(usage.map(|usage| usage.writes), quotas.writes, |rate| rate.to_string())) }

@@ -1,5 +1,6 @@
 //! The nodes, and the round-trip times between them.
 
+use kontiki_client::key;
 use maud::{Markup, html};
 
 use crate::health::Health;
@@ -45,7 +46,7 @@ pub(super) fn table(health: &Health) -> Markup {
                 th { (node.info.id) }
                 td { (layout::pill(tone, word)) }
                 td { code { (node.info.addr) } }
-                td { @if node.info.zone.is_empty() { "–" } @else { (text::escape(node.info.zone.as_bytes())) } }
+                td { @if node.info.zone.is_empty() { "–" } @else { (key::escape(node.info.zone.as_bytes())) } }
                 @if let Ok(status) = &node.status {
                     @let leads = health.partitions.iter().filter(|partition| partition.leader == Some(node.info.id)).count();
                     td.number { (leads) " of " (status.partitions.len()) }

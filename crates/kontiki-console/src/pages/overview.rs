@@ -1,5 +1,6 @@
 //! The overview page: problems, totals, the diagram of the partitions, and the nodes.
 
+use kontiki_client::key;
 use maud::{Markup, html};
 
 use super::{nodes, picture};
@@ -25,7 +26,7 @@ pub(super) fn page(health: &Health) -> Markup {
     html! {
         h1 {
             @let name = first.map(|status| status.cluster_name.as_str()).filter(|name| !name.is_empty());
-            (text::escape(name.unwrap_or("Overview").as_bytes()))
+            (key::escape(name.unwrap_or("Overview").as_bytes()))
             @if let Some(status) = first {
                 small { "cluster level " (status.cluster_level) " · access " (status.access.mode) }
             }
@@ -33,7 +34,7 @@ pub(super) fn page(health: &Health) -> Markup {
         @if problems.are_harmless() {
             (layout::notice(Tone::Good, "No problems", "Every node serves, and every partition has a leader and all its replicas."))
         }
-        (problems.render())
+        (problems.render_briefly())
         @if first.is_some() {
             dl.tiles {
                 (layout::tile("Nodes ready", &format!("{serving} of {}", health.nodes.len())))

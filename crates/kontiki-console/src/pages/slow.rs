@@ -1,11 +1,11 @@
 //! The slow calls of all nodes, newest first, each with a bar that divides its duration among its stages.
 
 use std::cmp::Reverse;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use kontiki_client::{CallReport, Client, Error, ErrorKind, Millis, StageTime};
 use maud::{Markup, html};
 
+use crate::clock::now_ms;
 use crate::layout::{self, Tone};
 use crate::text;
 
@@ -57,11 +57,6 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
         }
         @if all.len() > ROWS_MAX { p.muted { "These are the newest " (ROWS_MAX) " of " (all.len()) " calls." } }
     })
-}
-
-#[allow(clippy::disallowed_methods, reason = "the console's wall clock, which only displays ages")]
-fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Returns the stages that took at least a hundredth of the call, the longest first.

@@ -1,12 +1,14 @@
 //! One key: its value as text or as a hex dump, its earlier versions, and the value as a file.
 
-use kontiki_client::{Client, Error, ReadLevel, Row, Ttl, Version};
+use kontiki_client::namespace::{DEFAULT_NAME, Selection};
+use kontiki_client::{Client, Error, NamespaceId, ReadLevel, Row, Seen, Ttl, Version, key};
+use kontiki_recipes::inspect::{TableKey, TablePart, format_tuple};
 use maud::{Markup, html};
 
-use super::{ANY_AGE, PageContent, keys, may_read_stale, stale_notice};
+use super::{PageContent, keys, stale_notice};
 use crate::layout::{self, Tone};
-use crate::query::Query;
-use crate::text;
+use crate::query::{Link, Query};
+use crate::{history, text};
 
 /// The maximum number of bytes of a value that a page shows as text or as a hex dump. The download has the whole value.
 const TEXT_BYTES_MAX: usize = 32 * 1024;
@@ -14,44 +16,100 @@ const DUMP_BYTES_MAX: usize = 1024;
 const FILE_NAME_BYTES_MAX: usize = 64;
 
 pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, Error> {
-    let level = query.at.map_or(ReadLevel::Linearizable, ReadLevel::Snapshot);
-    let (seen, is_stale) = match client.get_with(query.key.clone(), level).await {
-        Err(error) if may_read_stale(query, &error) && query.page != "download" => {
-            (client.get_with(query.key.clone(), ANY_AGE).await.map_err(|_| error)?, true)
-        }
-        seen => (seen?, false),
-    };
-
+    let ((seen, deleted), is_stale) = history::read_as_of(client, query.at, |level| read(client, query, level)).await?;
+    let namespace = namespace_name(client, query).await;
     let head = html! {
-        h1 { "Value" @if let Some(at) = query.at { small { "as of version " (at) } } }
+        h1 { "Value" small { "namespace " (namespace) @if let Some(at) = query.at { " · as of version " (at) } } }
         (keys::path(query))
         @if is_stale { (stale_notice(seen.age_ms)) }
+        (whole_key(query))
     };
 
     let newest =
         html! { @if query.at.is_some() { a.button href=(query.link("value").with("key", &query.key)) { "Newest version" } } };
     let Some(row) = seen.value else {
         let title = if query.at.is_some() { "The key did not exist at this version" } else { "The key does not exist" };
-        return Ok(PageContent::Missing(html! { (head) (layout::notice(Tone::Note, title, "")) p.actions { (newest) } }));
+        let detail = deleted.map(|version| format!("It was deleted by version {version} ({}).", text::time_of(version)));
+        return Ok(PageContent::Missing(html! {
+            (head)
+            (layout::notice(Tone::Note, title, detail.as_deref().unwrap_or("The retained history has no earlier value.")))
+            p.actions {
+                @if let Some(version) = deleted { a.button rel="prev" href=(before(query, version)) { "Last value" } }
+                (newest)
+            }
+        }));
     };
-    if query.page == "download" {
-        return Ok(PageContent::File(row.value));
-    }
 
     // The value is worth showing even if its expiry cannot be read.
     let has_ttl = query.at.is_none() && !is_stale;
-    let ttl = if has_ttl { client.ttl(query.key.clone()).await.ok().flatten() } else { None };
-    let earlier = query.link("value").with("key", &query.key).at(Version(row.version.0.saturating_sub(1)));
-    Ok(PageContent::Page(html! {
+    let ttl = if has_ttl { client.ttl(&query.key).await.ok().flatten() } else { None };
+    let content = html! {
         (head)
         (facts(query, &row, ttl))
         p.actions {
-            a.button rel="prev" href=(earlier) { "Earlier version" }
+            a.button rel="prev" href=(before(query, row.version)) { "Earlier version" }
             (newest)
             a.button href=(query.link_to_key("download", &query.key)) { "Download" }
         }
         (contents(&row.value))
-    }))
+    };
+    Ok(PageContent::refreshing_if(is_stale, content))
+}
+
+pub(super) async fn download(client: &Client, query: &Query) -> Result<PageContent, Error> {
+    match history::read_as_of(client, query.at, |level| client.get_with(&query.key, level)).await? {
+        (Seen { value: Some(row), .. }, false) => Ok(PageContent::File(row.value)),
+        // A file could not say that it is missing or out of date.
+        _ => page(client, query).await,
+    }
+}
+
+/// Reads the key, and if it is absent, the version that has deleted it.
+async fn read(client: &Client, query: &Query, level: ReadLevel) -> Result<(Seen<Option<Row>>, Option<Version>), Error> {
+    let at = if let ReadLevel::Snapshot(version) = &level { Some(*version) } else { None };
+    let seen = client.get_with(&query.key, level).await?;
+    let deleted = if seen.value.is_none() { history::deletion(client, &query.key, at).await } else { None };
+    Ok((seen, deleted))
+}
+
+async fn namespace_name(client: &Client, query: &Query) -> String {
+    let id = client.namespace_id();
+    match &query.namespace {
+        Some(name) => name.clone(),
+        None if id == NamespaceId::DEFAULT => DEFAULT_NAME.to_owned(),
+        None => {
+            let listed = client.list_namespaces(Selection::All).await.map(|list| list.namespaces).unwrap_or_default();
+            listed.into_iter().find(|namespace| namespace.id == id).map_or_else(|| id.to_string(), |namespace| namespace.name)
+        }
+    }
+}
+
+/// Links to the key as it was just before a version.
+fn before(query: &Query, version: Version) -> Link {
+    query.link("value").with("key", &query.key).at(Version(version.0.saturating_sub(1)))
+}
+
+/// Shows the key as it can be typed, and what it is in its table.
+fn whole_key(query: &Query) -> Markup {
+    html! {
+        dl.card.whole {
+            dt { "Key" }
+            dd { code.key { (key::escape(&query.key)) } }
+            @if let Some(TableKey { table, part, tuple }) = TableKey::parse(&query.key) {
+                dt { "Table" }
+                dd {
+                    a href=(query.link("table").with("key", table.as_bytes())) { (layout::key(table.as_bytes())) }
+                    @match part {
+                        TablePart::Row => { ", row " code.key { (format_tuple(tuple)) } }
+                        TablePart::Entry(index) => {
+                            ", entry " code.key { (format_tuple(tuple)) } " of the index " (layout::key(index.as_bytes()))
+                        }
+                        TablePart::Record | TablePart::Witness => {}
+                    }
+                }
+            }
+        }
+    }
 }
 
 fn facts(query: &Query, row: &Row, ttl: Option<Ttl>) -> Markup {
@@ -78,8 +136,9 @@ fn facts(query: &Query, row: &Row, ttl: Option<Ttl>) -> Markup {
 fn contents(value: &[u8]) -> Markup {
     let (shown, shown_bytes, class) = match text::as_text(value) {
         Some(whole) => {
-            let end = (0..=whole.len().min(TEXT_BYTES_MAX)).rfind(|end| whole.is_char_boundary(*end)).unwrap_or_default();
-            (whole[..end].to_owned(), end, "card text")
+            let start = text::start_of(whole, TEXT_BYTES_MAX);
+            let shown = if text::is_json(whole) { text::indent_json(start) } else { start.to_owned() };
+            (shown, start.len(), "card text")
         }
         None => (text::hex_dump(&value[..value.len().min(DUMP_BYTES_MAX)]), DUMP_BYTES_MAX, "card scroll"),
     };

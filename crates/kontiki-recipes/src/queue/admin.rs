@@ -70,6 +70,8 @@ pub struct QueueStats {
     pub oldest_due: Option<Duration>,
     /// Whether the queue is paused.
     pub is_paused: bool,
+    /// Whether the queue has more jobs than were counted. The other figures are then lower bounds.
+    pub is_partial: bool,
 }
 
 /// Returns the job in a row, unless the row is a hint, a timer or the stand-in of a dead letter.

@@ -1,0 +1,60 @@
+//! Chooses the version at which a page reads keys, and finds the deletion of a key.
+
+use futures::TryStreamExt as _;
+use kontiki_client::{ChangesOptions, Client, Error, ErrorKind, ReadLevel, Reject, Version, key};
+
+use crate::{clock, text};
+
+/// The read level for keys whose partition has no leader. It accepts data of any staleness.
+const ANY_AGE: ReadLevel = ReadLevel::BoundedStale { age_ms_max: u64::MAX };
+/// How often a search starts at the oldest retained version, which can advance meanwhile.
+const SEARCHES_MAX: usize = 4;
+
+/// Reads at a version, or else the newest data. Also returns whether only a stale read has succeeded.
+pub(crate) async fn read_as_of<T, F: Future<Output = Result<T, Error>>>(
+    client: &Client,
+    at: Option<Version>,
+    read: impl Fn(ReadLevel) -> F,
+) -> Result<(T, bool), Error> {
+    let error = match read(at.map_or(ReadLevel::Linearizable, ReadLevel::Snapshot)).await {
+        Ok(found) => return Ok((found, false)),
+        Err(error) => error,
+    };
+    let newest = match error.reject() {
+        Some(Reject::VersionInFuture { newest, .. }) => Some(*newest),
+        _ => None,
+    };
+
+    match (at, newest) {
+        (None, _) if error.kind() == ErrorKind::Unavailable => Ok((read(ANY_AGE).await.map_err(|_| error)?, true)),
+        (Some(at), Some(_)) if text::is_time(at) && is_pinned(client) => {
+            Err(Error::new(ErrorKind::Invalid, "an etcd-compatible namespace records no times; give a revision"))
+        }
+        // Versions advance only with writes, so the newest one also holds the state of every time since.
+        (Some(at), Some(newest)) if text::is_time(at) && at.ms() <= clock::now_ms() => {
+            Ok((read(ReadLevel::Snapshot(newest)).await?, false))
+        }
+        _ => Err(error),
+    }
+}
+
+fn is_pinned(client: &Client) -> bool {
+    let map = client.map();
+    map.partitions.iter().any(|one| one.is_pinned() && key::namespace_of(&one.range.start) == client.namespace_id())
+}
+
+/// Returns the version that has deleted a key, if that is its last write up to `at`, and is still retained.
+pub(crate) async fn deletion(client: &Client, key: &[u8], at: Option<Version>) -> Option<Version> {
+    let mut after = Version::ZERO;
+    for _ in 0..SEARCHES_MAX {
+        let options = ChangesOptions::after(after).range(key, key::successor(key));
+        let options = at.into_iter().fold(options, ChangesOptions::at);
+        let error = match client.changes(options).try_next().await {
+            Ok(page) => return page?.changes.pop().filter(|change| change.value.is_none()).map(|change| change.version),
+            Err(error) => error,
+        };
+        let Some(Reject::VersionTooOld { oldest, .. }) = error.reject() else { break };
+        after = *oldest;
+    }
+    None
+}

@@ -1,0 +1,76 @@
+//! Locks and elections, with their holders and waiters.
+
+use futures::TryStreamExt as _;
+use kontiki_client::{Client, Error};
+use kontiki_recipes::inspect::{self, LockEntry};
+use maud::{Markup, html};
+
+use super::PageContent;
+use super::names::{self, NAMES_MAX};
+use crate::layout::{self, Tone};
+use crate::query::Query;
+use crate::{clock, text};
+
+const ENTRIES_MAX: usize = 100;
+
+pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error> {
+    let after = Some(&query.from[..]).filter(|from| !from.is_empty());
+    let page = inspect::locks(client, &query.key, after, NAMES_MAX).await?;
+    let rows = html! {
+        @for lock in &page.locks {
+            tr {
+                td { a href=(query.link("lock").with("key", &lock.name)) { (layout::key(&lock.name)) } }
+                (cells(&lock.holder))
+                td.number { (lock.waiters) }
+            }
+        }
+    };
+    Ok(html! {
+        h1 { "Locks and elections" }
+        (names::form(query))
+        @if page.locks.is_empty() {
+            (layout::empty("No lock that you may see is held."))
+        } @else {
+            (layout::table(&["Name", "Holder", ">Age", ">Fencing token", ">Waiting"], rows))
+        }
+        (names::next_page(query, page.next.as_ref()))
+    })
+}
+
+pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, Error> {
+    let entries = inspect::lock_entries(client, &query.key, ENTRIES_MAX as u64 + 1)?;
+    let entries: Vec<LockEntry> = entries.try_collect().await?;
+    let heading = names::heading(query, "Lock");
+    if entries.is_empty() {
+        return Ok(PageContent::Missing(html! { (heading) (layout::notice(Tone::Note, "Nobody holds this lock", "")) }));
+    }
+
+    let rows = html! {
+        @for (place, entry) in entries.iter().take(ENTRIES_MAX).enumerate() {
+            tr {
+                td {
+                    a href=(query.link("value").with("key", &entry.key)) {
+                        @if place == 0 { (layout::pill(Tone::Good, "holder")) } @else { "waiter " (place) }
+                    }
+                }
+                (cells(entry))
+            }
+        }
+    };
+    Ok(PageContent::Page(html! {
+        (heading)
+        (layout::table(&["Place", "Label", ">Age", ">Fencing token"], rows))
+        p.muted {
+            "An age counts from the request for the lock."
+            @if entries.len() > ENTRIES_MAX { " These are the first " (ENTRIES_MAX) " places." }
+        }
+    }))
+}
+
+fn cells(entry: &LockEntry) -> Markup {
+    html! {
+        td.wide { @if entry.label.is_empty() { span.muted { "no label" } } @else { (layout::preview(&entry.label, 240)) } }
+        td.number title=(text::time_of(entry.version)) { (text::duration(clock::now_ms().saturating_sub(entry.version.ms()))) }
+        td.number.muted { (entry.version) }
+    }
+}
