@@ -146,7 +146,7 @@ impl Local {
         }
 
         // Admit the read to its namespace before it takes one of the node's slots, so that it holds none while it waits.
-        let tenants = &self.this.access.tenants;
+        let tenants = self.this.access.tenants();
         let mut ticket = match namespace::namespace_of(read) {
             Some(id) if tenants.is_used() => Box::pin(tenants.admit(id, Demand::of_read(read))).await?.map(Box::new),
             _ => None,
@@ -574,7 +574,7 @@ impl Endpoint for Local {
 
     fn refusals(&self, _: Duration) -> Answer<Refusals> {
         let allowed = self.authorize("Access/Refusals", Need::Admin);
-        std::future::ready(allowed.map(|()| self.this.access.refusals.lock().report())).boxed()
+        std::future::ready(allowed.map(|()| self.this.access.refusals())).boxed()
     }
 
     fn audit(&self, after: u64, follow: bool, timeout: Duration) -> Answer<Answers<AuditRow>> {

@@ -32,7 +32,7 @@ use crate::state::this_node::ThisNode;
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode, periods: Periods) {
     // The sender lives as long as the node.
-    let _ = this.access.adopted.subscribe().wait_for(|_| this.access.tenants.is_used()).await.map(drop);
+    this.access.until(|| this.access.tenants().is_used()).await;
     tokio::join!(
         sizes::follow(&this, periods.tick),
         sizes::verify(&this, periods.tick),

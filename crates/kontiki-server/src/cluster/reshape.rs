@@ -53,7 +53,7 @@ impl<'a> Repartitioner<'a> {
 
     /// Waits for any split or merge in progress, and checks that the map still contains the descriptors in `seen`.
     async fn turn(&self, seen: &[&Descriptor]) -> Result<(MutexGuard<'a, ()>, Held), CallError> {
-        let turn = self.this.repartitioning.one_at_a_time.lock().await;
+        let turn = self.this.repartitioning.begin_reshape().await;
         let held = self.this.system.read(self.system).await?;
         match seen.iter().find(|seen| held.map.get(seen.id) != Some(seen)) {
             Some(changed) => Err(has_changed(changed.id)),

@@ -118,7 +118,7 @@ impl Local {
         let access = &self.this.access;
         access.reach(version).await;
         // The wait cannot fail, because the channel's sender lives as long as `access`.
-        let _ = access.kept.subscribe().wait_for(|kept| *kept >= version).await;
+        access.until_stored(version).await;
         Ok(())
     }
 

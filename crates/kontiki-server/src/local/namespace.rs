@@ -39,7 +39,7 @@ impl Local {
         let own = group.descriptor();
         // Skip the authorization if the route is stale. After a split, the caller should get the new ranges rather than a
         // permission error.
-        if self.this.access.tenants.is_used() && own.epoch.bounds == route.epoch.bounds {
+        if self.this.access.tenants().is_used() && own.epoch.bounds == route.epoch.bounds {
             self.authorize(method, Need::Within(&own.range))?;
         }
         Ok(group)
@@ -48,12 +48,12 @@ impl Local {
     /// Admits a write according to its namespace's quotas and fair share.
     pub(super) async fn admit_write(&self, txn: &Txn, within: Duration) -> Result<Option<Ticket<'_>>, CallError> {
         let id = txn.namespace();
-        if self.this.access.tenants.full(id).is_some() && !Box::pin(full::accepts(&self.this, txn, within / 2)).await? {
+        if self.this.access.tenants().full(id).is_some() && !Box::pin(full::accepts(&self.this, txn, within / 2)).await? {
             usage::check_room(&self.this, id).await?;
         }
         let only_removes = txn.ops().all(|op| matches!(op, Op::Delete { .. } | Op::DeleteRange { .. } | Op::End { .. }));
         let demand = Demand::of_write(txn.ops().count(), txn.size_bytes()).removing(only_removes);
-        Ok(self.this.access.tenants.admit(id, demand).await?)
+        Ok(self.this.access.tenants().admit(id, demand).await?)
     }
 
     pub(super) async fn namespaces_now(&self, selection: Selection) -> Result<NamespaceList, CallError> {

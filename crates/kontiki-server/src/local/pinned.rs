@@ -97,7 +97,7 @@ impl Local {
                     return Ok(Answer { revision: 0, compacted: 0, term: 0, body: Err(refusal) });
                 }
                 let puts_when_full =
-                    self.this.access.tenants.full(namespace).is_some() && txn.ops().any(|op| matches!(op, Op::Put(_)));
+                    self.this.access.tenants().full(namespace).is_some() && txn.ops().any(|op| matches!(op, Op::Put(_)));
                 (txn.ops().count(), puts_when_full && !Box::pin(full::accepts_pinned(group, txn, wait / 2)).await?)
             }
             Change::Import(Import::Copy { pairs, .. } | Import::Follow { changes: pairs }) => (pairs.len(), true),
@@ -123,7 +123,7 @@ impl Local {
             total::check_room(&self.this, group, wait / 4).await?;
         }
 
-        let _ticket = self.this.access.tenants.admit(namespace, Demand::of_write(keys, bytes).removing(only_removes)).await?;
+        let _ticket = self.this.access.tenants().admit(namespace, Demand::of_write(keys, bytes).removing(only_removes)).await?;
         let _admitted = self.this.admission.write(bytes)?;
         self.this.meters.pinned(group.partition(), keys, Some(bytes));
 
@@ -147,7 +147,8 @@ impl Local {
         // Watches and cluster queries count toward no quota. Other queries count as a get or a small page.
         let like = if how.1 { Read::Clock } else { ReadRange { range: KeyRange::all(), since: Version::ZERO }.first_change() };
         let is_counted = matches!(query, Query::Read(_) | Query::Hash(_));
-        let mut ticket = if is_counted { self.this.access.tenants.admit(namespace, Demand::of_read(&like)).await? } else { None };
+        let mut ticket =
+            if is_counted { self.this.access.tenants().admit(namespace, Demand::of_read(&like)).await? } else { None };
         let is_waiting = matches!(&query, Query::History(asked) if asked.is_live);
         let _admitted = self.this.admission.read(if is_waiting { &Read::Clock } else { &like })?;
 
@@ -168,7 +169,7 @@ impl Local {
                 lease.keys.retain(|user| self.this.authorizer.may(&self.origin, Need::Read(group.partition(), &may_read(user))));
             }
             Ok(Body::Status(status)) => {
-                status.is_full = self.this.access.tenants.full(namespace).is_some();
+                status.is_full = self.this.access.tenants().full(namespace).is_some();
                 if let Some((bytes, quota)) = total::measure(&self.this, group, STATUS_RECOUNT_TIMEOUT.min(wait / 4)).await {
                     status.bytes = bytes;
                     status.is_full = status.is_full || bytes >= quota;

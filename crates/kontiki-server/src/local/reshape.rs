@@ -42,7 +42,7 @@ impl Local {
         }
 
         match settings {
-            Some(settings) => *self.this.repartitioning.received_settings.lock() = settings,
+            Some(settings) => self.this.repartitioning.receive_settings(settings),
             // Add the reasons for the split keys only if the caller sent no settings. The placement driver, which sends the
             // settings every round, has the reasons already.
             None => reports::add_boundaries(&self.this, &mut own).await,

@@ -77,8 +77,11 @@ impl Local {
         if self.this.fitness.is_any_full() {
             Box::pin(self.check_disk_space(&group, txn, within)).await?;
         }
-        let _ticket =
-            if self.this.access.tenants.is_used() { Box::pin(self.admit_write(txn, within)).await?.map(Box::new) } else { None };
+        let _ticket = if self.this.access.tenants().is_used() {
+            Box::pin(self.admit_write(txn, within)).await?.map(Box::new)
+        } else {
+            None
+        };
 
         // After a split or merge, the request may belong to a session that another partition opened.
         if let Some(request) = txn.write.request
@@ -158,7 +161,7 @@ impl Local {
     /// client.
     async fn commit_in_own_session(&self, group: &Group, txn: Txn, within: Duration) -> Result<(Branch, WriteReply), CallError> {
         group.leads().await?;
-        let _place = self.this.admission.forward_in(&self.this.access.tenants, txn.namespace())?;
+        let _place = self.this.admission.forward_in(self.this.access.tenants(), txn.namespace())?;
         self.this.network.client(within)?.in_namespace(txn.namespace()).commit_for_caller(txn).await
     }
 
@@ -224,11 +227,11 @@ impl Local {
 
         let _in_flight = self.this.meters.step(route.partition, &step);
         if let TxnStep::Prepare { part, .. } | TxnStep::PrepareBranches { part, .. } | TxnStep::PreparePage { part, .. } = &step
-            && let Some(op) = part.ops().next().filter(|_| self.this.access.tenants.is_used())
+            && let Some(op) = part.ops().next().filter(|_| self.this.access.tenants().is_used())
         {
             // A coordinator with stale rules must not write into a namespace that has been purged here.
             self.this.authorizer.check_namespace(key::namespace_of(op.key()))?;
-            self.this.access.tenants.note_written(key::namespace_of(op.key()));
+            self.this.access.tenants().note_written(key::namespace_of(op.key()));
         }
 
         let wait = if waits { self.this.network.allow(PREPARE_WAITS, 3).min(within / 2) } else { Duration::ZERO };

@@ -61,7 +61,7 @@ impl Host for EtcdHost {
         let access = self.0.access.clone();
         Box::pin(async move {
             // The wait cannot fail, because the channel's sender lives as long as `access`.
-            let _ = access.adopted.subscribe().wait_for(|_| access.has_logins()).await.map(drop);
+            access.until(|| access.has_logins()).await;
         })
     }
 

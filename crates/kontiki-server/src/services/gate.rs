@@ -133,8 +133,8 @@ impl Gate {
     ) -> GateFuture {
         let this = &self.this;
         let link = origin.link.as_deref();
-        if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access.guard.is_some()) {
-            link.keyless.get_or_init(|| this.access.refusals.lock().note_keyless(&link.host, this.wall_ms()));
+        if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access.has_tls()) {
+            link.keyless.get_or_init(|| this.access.note_keyless(&link.host, this.wall_ms()));
         }
         origin.is_counted = match this.authorizer.authorize_counting(&origin, method, need) {
             Ok(is_counted) => is_counted,

@@ -113,7 +113,7 @@ impl KvService {
     /// Returns the node's own client with the caller's namespace, timeout and permissions, and an admission slot for a
     /// forwarded call.
     fn forward(&self, space: Space, time: Duration) -> Result<(Client, ForwardPlace), Status> {
-        let place = self.local.this().admission.forward_in(&self.local.this().access.tenants, space.id()).map_err(failed)?;
+        let place = self.local.this().admission.forward_in(self.local.this().access.tenants(), space.id()).map_err(failed)?;
         let this = self.local.this();
         let origin = self.local.origin();
         let client = self.client.in_namespace(space.id()).with_timeout(time);

@@ -120,7 +120,7 @@ async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender
         ground.groups.limit_log_cache(shares.log_cache_bytes);
         ground.groups.limit_range_memory(shares.range_bytes);
     }
-    ground.groups.report_rules_version(member.access.adopted.subscribe());
+    ground.groups.report_rules_version(member.access.versions());
     Ok((Links { map, peers, changes }, ground))
 }
 
@@ -133,7 +133,7 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
     let led_within = LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms);
     let replicas = Arc::new(Replicas::new(ground.groups.clone(), led_within));
     let system = Arc::new(SystemPartition::new(replicas.clone(), member.access.clone(), disk.clone(), links.changes.clone()));
-    let metrics = Arc::new(Metrics::new(member.access.tenants.clone()));
+    let metrics = Arc::new(Metrics::new(member.access.tenants().clone()));
     let authorizer =
         Authorizer::new(member.identity.node, member.access.clone(), system.clone(), links.map.clone(), metrics.clone(), env);
     let start = Start {
@@ -282,7 +282,7 @@ impl Assembled {
 
         if options.listens() {
             let services = grpc::Services::new(this.clone(), client.clone(), links.peers.clone())?;
-            let acceptor = acceptor(this.access.guard.clone(), this);
+            let acceptor = acceptor(this.access.guard().cloned(), this);
             let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
             let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting.clone());
             this.problems.monitor_port(incoming.limit.clone());

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kontiki_tls::{Guard, Own};
-use kontiki_types::access::{Mode, Policy, Rules};
+use kontiki_types::Denied;
+use kontiki_types::access::{Mode, Policy, Refusals, Rules};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{MutexGuard, Notify, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -25,22 +26,22 @@ const FETCH_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The node's TLS layer and its copy of the access rules.
 pub(crate) struct Access {
     /// `None` if the node does not use TLS.
-    pub guard: Option<Arc<dyn Guard>>,
+    guard: Option<Arc<dyn Guard>>,
     /// The value of `SecurityOptions::rules_max_age`.
-    pub rules_max_age: Option<Duration>,
+    rules_max_age: Option<Duration>,
     /// Whether the node has credentials and was not started as insecure.
-    pub is_always_closed: bool,
+    is_always_closed: bool,
     /// The version of the rules that the node enforces.
-    pub adopted: watch::Sender<u64>,
+    adopted: watch::Sender<u64>,
     /// The version of the rules that is stored in the data directory.
-    pub kept: watch::Sender<u64>,
+    kept: watch::Sender<u64>,
     /// Notified when another node is known to have newer rules.
-    pub behind: Notify,
+    behind: Notify,
     /// Held by the leader of the system partition while it changes the rules.
-    pub changing: tokio::sync::Mutex<()>,
-    pub refusals: Mutex<RefusalLog>,
+    changing: tokio::sync::Mutex<()>,
+    refusals: Mutex<RefusalLog>,
     /// Enforces the quotas of the namespaces in the rules.
-    pub tenants: Arc<Tenants>,
+    tenants: Arc<Tenants>,
     policy: ArcSwap<Policy>,
     /// Whether the node is open (unauthenticated) and etcd's authentication is disabled. Authorizing a call then reads only
     /// this flag.
@@ -73,6 +74,27 @@ impl Access {
             confirmed: Mutex::default(),
             plaintext: Mutex::default(),
         }
+    }
+
+    /// Returns the node's TLS layer, if it uses TLS.
+    pub(crate) fn guard(&self) -> Option<&Arc<dyn Guard>> {
+        self.guard.as_ref()
+    }
+
+    pub(crate) fn has_tls(&self) -> bool {
+        self.guard.is_some()
+    }
+
+    pub(crate) fn rules_max_age(&self) -> Option<Duration> {
+        self.rules_max_age
+    }
+
+    pub(crate) fn is_always_closed(&self) -> bool {
+        self.is_always_closed
+    }
+
+    pub(crate) fn tenants(&self) -> &Arc<Tenants> {
+        &self.tenants
     }
 
     pub(crate) fn policy(&self) -> arc_swap::Guard<Arc<Policy>> {
@@ -148,9 +170,69 @@ impl Access {
     pub(crate) async fn reach(&self, version: u64) {
         let mut adopted = self.adopted.subscribe();
         while *adopted.borrow_and_update() < version {
-            self.behind.notify_one();
+            self.note_behind();
             let _ = timeout(FETCH_RETRY_AFTER, adopted.changed()).await;
         }
+    }
+
+    /// Watches the version of the rules that the node enforces.
+    pub(crate) fn versions(&self) -> watch::Receiver<u64> {
+        self.adopted.subscribe()
+    }
+
+    /// Waits until `holds` is true, which it may become only when new rules are adopted.
+    pub(crate) async fn until(&self, holds: impl Fn() -> bool) {
+        // This value holds the sender, so the wait cannot fail.
+        let _ = self.versions().wait_for(|_| holds()).await.map(drop);
+    }
+
+    /// Records that another node has newer rules.
+    pub(crate) fn note_behind(&self) {
+        self.behind.notify_one();
+    }
+
+    /// Waits until the rules should be fetched. Only one task may call this.
+    pub(crate) async fn until_behind(&self) {
+        self.behind.notified().await;
+    }
+
+    /// Waits until the node enforces rules that it has not stored yet.
+    pub(crate) async fn until_unstored(&self) {
+        let _ = self.versions().wait_for(|version| *version > *self.kept.borrow()).await.map(drop);
+    }
+
+    /// Records that the data directory holds this version of the rules.
+    pub(crate) fn note_stored(&self, version: u64) {
+        self.kept.send_replace(version);
+    }
+
+    /// Waits until the data directory holds `version` or a newer one.
+    pub(crate) async fn until_stored(&self, version: u64) {
+        let _ = self.kept.subscribe().wait_for(|kept| *kept >= version).await.map(drop);
+    }
+
+    /// Waits for the earlier changes of the rules on this node. The next one waits until the guard is dropped.
+    pub(crate) async fn begin_change(&self) -> MutexGuard<'_, ()> {
+        self.changing.lock().await
+    }
+
+    /// Like [`Access::begin_change`], but returns `None` instead of waiting.
+    pub(crate) fn try_begin_change(&self) -> Option<MutexGuard<'_, ()>> {
+        self.changing.try_lock().ok()
+    }
+
+    /// Counts a refusal, and returns whether it should be logged.
+    pub(crate) fn note_refusal(&self, user: &str, host: &str, method: &'static str, denied: &Denied, now_ms: u64) -> bool {
+        self.refusals.lock().note(user, host, method, denied, now_ms)
+    }
+
+    /// Counts a connection without credentials, for as long as the result is held.
+    pub(crate) fn note_keyless(&self, host: &str, now_ms: u64) -> Arc<()> {
+        self.refusals.lock().note_keyless(host, now_ms)
+    }
+
+    pub(crate) fn refusals(&self) -> Refusals {
+        self.refusals.lock().report()
     }
 
     /// Records that the rules were current at time `at`.

@@ -54,7 +54,7 @@ impl Facts for Authorizer {
     }
 
     fn trusts(&self, authority: AuthorityId) -> bool {
-        self.access.guard.as_ref().is_some_and(|guard| guard.trusts(authority))
+        self.access.guard().is_some_and(|guard| guard.trusts(authority))
     }
 }
 
@@ -176,11 +176,8 @@ impl Authorizer {
             && policy.logins().enabled
         {
             let why = "etcd's authentication is enabled, so its keys and the cluster's administration need credentials on this port too";
-            let remedy = if self.access.guard.is_some() {
-                denied.message.as_str()
-            } else {
-                "restart the node with a secret, and call with it"
-            };
+            let remedy =
+                if self.access.has_tls() { denied.message.as_str() } else { "restart the node with a secret, and call with it" };
             Denial::Unauthenticated.because(format!("{why}; {remedy}")).into()
         } else if is_sure {
             denied.into()
@@ -212,7 +209,7 @@ impl Authorizer {
             }
         }
 
-        let is_due = self.access.refusals.lock().note(user, host, method, denied, self.now_ms());
+        let is_due = self.access.note_refusal(user, host, method, denied, self.now_ms());
         if is_due {
             let verb = if is_enforced { "is" } else { "would be" };
             tracing::warn!(target: "kontiki::audit", user, host, method, "a call {verb} refused: {denied}");
@@ -288,7 +285,7 @@ impl Authorizer {
     }
 
     pub(crate) fn check_rules_age(&self) -> Result<(), CallError> {
-        let Some(most) = self.access.rules_max_age else { return Ok(()) };
+        let Some(most) = self.access.rules_max_age() else { return Ok(()) };
         let is_young = |age: Option<Duration>| age.is_some_and(|age| age <= most);
         if is_young(self.access.confirmed_ago()) || is_young(self.system.rules_age()) {
             return Ok(());
@@ -300,7 +297,7 @@ impl Authorizer {
         let access = &self.access;
         let own = self.access.own();
         AccessStatus {
-            has_tls: access.guard.is_some(),
+            has_tls: access.has_tls(),
             mode: access.mode(&access.policy()),
             rules_version: access.version(),
             rules_age_ms: self.system.rules_age().map(|age| age.as_millis() as u64),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kontiki_types::partitioning::PartitionSettings;
 use kontiki_types::{PartitionId, Retry};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{MutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// How long a merge request is remembered. A user's client retries well within this time.
@@ -20,11 +20,11 @@ pub(crate) struct Repartitioning {
     /// One slot for each manual split or merge.
     asked: Arc<Semaphore>,
     /// Held by the split or merge that this node drives.
-    pub(crate) one_at_a_time: tokio::sync::Mutex<()>,
+    one_at_a_time: tokio::sync::Mutex<()>,
     /// Held while this node creates a pinned (etcd-compatible) namespace.
-    pub(crate) pinning: tokio::sync::Mutex<()>,
+    pinning: tokio::sync::Mutex<()>,
     /// The settings most recently received from the leader of the system partition.
-    pub(crate) received_settings: Mutex<PartitionSettings>,
+    received_settings: Mutex<PartitionSettings>,
     /// The partitions that a user has last asked to merge, and when.
     wanted: Mutex<Option<(Vec<PartitionId>, Instant)>>,
 }
@@ -48,6 +48,24 @@ impl Repartitioning {
             let what = "splits and merges that wait for their turn".to_owned();
             Retry::Overloaded { what, limit: ASKED_MAX as u64, retry_after_ms: 50 }
         })
+    }
+
+    /// Waits for the earlier splits and merges that this node drives. The next one waits until the guard is dropped.
+    pub(crate) async fn begin_reshape(&self) -> MutexGuard<'_, ()> {
+        self.one_at_a_time.lock().await
+    }
+
+    /// Like [`Repartitioning::begin_reshape`], for the creation of a pinned (etcd-compatible) namespace, which includes splits.
+    pub(crate) async fn begin_pinning(&self) -> MutexGuard<'_, ()> {
+        self.pinning.lock().await
+    }
+
+    pub(crate) fn received_settings(&self) -> PartitionSettings {
+        *self.received_settings.lock()
+    }
+
+    pub(crate) fn receive_settings(&self, settings: PartitionSettings) {
+        *self.received_settings.lock() = settings;
     }
 
     /// Records that a user is waiting for a merge.

@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout};
 pub(crate) use self::counts::{Counts, Kind, Limit};
 use self::rate::Rate;
 use self::shares::{Charge, Entry, Shares};
-use super::usage::INCOMPLETE;
+use super::usage::is_incomplete;
 
 /// A read uses one unit of its rate quota per this many bytes.
 const READ_UNIT_BYTES: u64 = 4096;
@@ -245,7 +245,7 @@ impl Tenants {
     pub(crate) fn hear_counts(&self, total: &Usages) {
         for (id, tenant) in &mut self.state.lock().all {
             let total = total.get(id).copied().unwrap_or_default();
-            tenant.incomplete_since = (total.load_us == INCOMPLETE).then(|| tenant.incomplete_since.unwrap_or_else(Instant::now));
+            tenant.incomplete_since = is_incomplete(&total).then(|| tenant.incomplete_since.unwrap_or_else(Instant::now));
             if !tenant.awaits_count() {
                 tenant.bytes = total.bytes;
             }

@@ -115,7 +115,7 @@ impl Acceptor {
 
 /// Wraps `dial` with TLS, if the node has credentials. All of a node's calls and messages use the result.
 pub(crate) fn secured(dial: &Arc<dyn Dial>, access: &Arc<Access>, is_tls_only: bool) -> Arc<dyn Dial> {
-    match access.guard.clone() {
+    match access.guard().cloned() {
         Some(guard) => {
             Arc::new(Secured { dial: dial.clone(), guard, access: access.clone(), is_tls_only, plain: Arc::default() })
         }

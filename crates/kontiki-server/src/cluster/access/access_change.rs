@@ -43,7 +43,7 @@ const BOUND_AT_ONCE: usize = 64;
 /// contains the change.
 pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChange, after: u64) -> Result<u64, CallError> {
     change.check()?;
-    let _one_at_a_time = this.access.changing.lock().await;
+    let _one_at_a_time = this.access.begin_change().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access.policy());
     this.authorizer.authorize(origin, "Access/Change", Need::Change(change))?;
@@ -58,7 +58,7 @@ pub(crate) async fn change(this: &ThisNode, origin: &Origin, change: &AccessChan
         return Err(Reject::invalid(format!("there is no namespace {id}; `kontiki namespace list` lists the namespaces")).into());
     }
 
-    if this.access.is_always_closed && matches!(change, AccessChange::SetMode { mode: Mode::Open | Mode::Rehearsing, .. }) {
+    if this.access.is_always_closed() && matches!(change, AccessChange::SetMode { mode: Mode::Open | Mode::Rehearsing, .. }) {
         let remedy = "first restart each node with KONTIKI_INSECURE=1, or with `NodeBuilder::insecure`";
         return Err(Reject::invalid(format!("the cluster stays closed, because {} has credentials; {remedy}", this.node)).into());
     }
@@ -114,7 +114,7 @@ async fn change_namespace_if(
     change.check()?;
     let is_replacement = matches!(change, NamespaceChange::Replace { .. });
 
-    let _one_at_a_time = this.access.changing.lock().await;
+    let _one_at_a_time = this.access.begin_change().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access.policy());
     this.authorizer.authorize(origin, "Namespaces/Change", Need::Admin)?;
@@ -320,7 +320,7 @@ pub(crate) async fn bind_tokens(access: &Access, level: &ClusterLevel, system: &
         return;
     }
     let Some(authority) = authority_id(&access.own().authority) else { return };
-    let Ok(_one_at_a_time) = access.changing.try_lock() else { return };
+    let Some(_one_at_a_time) = access.try_begin_change() else { return };
 
     let mut ops = vec![put_head(&RulesHead { version: before.version + 1, ..before.clone() })];
     for (name, user) in unbound {

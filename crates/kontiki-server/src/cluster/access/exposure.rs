@@ -18,7 +18,7 @@ pub(crate) struct Exposure {
 impl Exposure {
     fn problem(&self, access: &Access, node: NodeId) -> Option<Problem> {
         let (addr, remedy) = match (&self.addr, &self.open_etcd) {
-            (Some(addr), _) if !access.is_closed() && access.guard.is_none() => {
+            (Some(addr), _) if !access.is_closed() && !access.has_tls() => {
                 (addr, "restart each node with a secret or certificates as well, then run `kontiki access close`")
             }
             (Some(addr), _) if !access.is_closed() => (addr, "give the clients credentials, then run `kontiki access close`"),
@@ -32,7 +32,7 @@ impl Exposure {
 
 /// Runs until the node stops.
 pub(super) async fn report(access: &Access, problems: &Problems, node: NodeId, exposure: Exposure) {
-    let mut adopted = access.adopted.subscribe();
+    let mut adopted = access.versions();
     let mut logged = None;
     loop {
         let now = describe(access);
@@ -55,7 +55,7 @@ fn describe(access: &Access) -> &'static str {
          (docs/operate/security.md#close-a-running-cluster)"
     } else if access.is_protected() {
         "etcd's authentication protects its keys and the administration; other namespaces are open"
-    } else if access.guard.is_some() {
+    } else if access.has_tls() {
         "the node speaks TLS, but is open until `kontiki access close`"
     } else {
         "the node is open: it has no secret or certificates, and every caller may do everything"

@@ -40,7 +40,7 @@ pub(crate) fn hear(access: &Access, answer: &v1::PingResponse, since: Instant) {
         access.adopt(Policy::new(Rules::empty(Rules::UNWRITTEN, Mode::Open)));
     }
     if answer.rules_version > access.version() {
-        access.behind.notify_one();
+        access.note_behind();
     } else if let Some(at) = answer.rules_age_ms.and_then(|age_ms| since.checked_sub(Duration::from_millis(age_ms))) {
         access.confirm(at);
     }
@@ -58,7 +58,7 @@ async fn follow(this: &ThisNode) {
     let mut changes = this.system.changes();
     while changes.changed().await.is_ok() {
         if let Some(system) =
-            this.replicas.get(PartitionId::SYSTEM).filter(|_| !this.access.is_unused() || this.access.tenants.is_used())
+            this.replicas.get(PartitionId::SYSTEM).filter(|_| !this.access.is_unused() || this.access.tenants().is_used())
         {
             // An unreadable replica is reported elsewhere, and pings still trigger a fetch of the rules.
             let _ = this.system.read(&system).await;
@@ -73,7 +73,7 @@ async fn fetch(this: &ThisNode, peers: &Peers) {
     let mut answers = FuturesUnordered::new();
     let mut reasons = std::pin::pin!(futures::stream::repeat(()).then(|()| async {
         sleep(FETCH_PAUSE).await;
-        this.access.behind.notified().await;
+        this.access.until_behind().await;
     }));
     loop {
         tokio::select! {
@@ -106,14 +106,18 @@ async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
 async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
     let access = &this.access;
     let mut has_failed = false;
-    let mut adopted = access.adopted.subscribe();
-    while adopted.wait_for(|version| *version > *access.kept.borrow()).await.is_ok() && !this.standing.is_lost() {
+    loop {
+        access.until_unstored().await;
+        if this.standing.is_lost() {
+            return;
+        }
+
         let policy = Arc::clone(&access.policy());
         let dir = dir.clone();
         let version = policy.rules().head.version;
         let Ok(kept) = this.disk.blocking(move || directory::rules::keep(dir.as_ref(), &policy)).await else { return };
         match &kept {
-            Ok(()) => drop(access.kept.send_replace(version)),
+            Ok(()) => access.note_stored(version),
             Err(error) if !has_failed => {
                 tracing::warn!(%error, "the new access rules are in force, but could not be stored for a restart; retrying")
             }
@@ -130,7 +134,7 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
 /// the expiry.
 async fn warn(access: &Access, node: NodeId) {
     let mut logged = None;
-    while access.guard.is_some() {
+    while access.has_tls() {
         let warning = access.own().warning;
         if let Some(warning) = warning.as_ref().filter(|_| warning != logged) {
             tracing::warn!(%node, "{warning}");

@@ -106,7 +106,7 @@ pub(crate) fn due(this: &ThisNode, group: &Group) -> Option<Version> {
 /// enough.
 #[inline]
 pub(crate) fn lacking(this: &ThisNode, group: &Group) -> Option<Version> {
-    if !this.access.tenants.is_used() {
+    if !this.access.tenants().is_used() {
         return None;
     }
     let policy = this.access.policy();

@@ -73,7 +73,7 @@ pub(crate) async fn set(
     replicas.map_or(Ok(()), check_factor)?;
 
     // The lock and the condition on the rules keep the namespace from being removed or replaced meanwhile.
-    let _one_at_a_time = this.access.changing.lock().await;
+    let _one_at_a_time = this.access.begin_change().await;
     let system = system_write::newest(this).await?;
     let policy = Arc::clone(&this.access.policy());
     this.authorizer.authorize(origin, "Cluster/SetReplicas", Need::Admin)?;

@@ -13,10 +13,10 @@ use kontiki_types::NamespaceId;
 use kontiki_types::namespace::Usages;
 use tokio::time::{Instant, timeout_at};
 
-use super::sizes::{Piece, forget_all_but, pieces};
+use super::sizes::{Piece, names, pieces};
 use crate::state::Access;
 use crate::state::this_node::ThisNode;
-use crate::state::usage::{Estimate, INCOMPLETE, UsageBook};
+use crate::state::usage::{Estimate, UsageBook, mark_incomplete};
 
 /// The counts of one namespace take at most one part in this many of the time.
 const REST_TIMES: u64 = 10;
@@ -27,31 +27,27 @@ const WAIT_MAX: Duration = Duration::from_millis(350);
 /// A count that has cost at most this much is repeated by the poll itself, so that it never waits behind a large one.
 const INLINE_EFFORT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-fn last_count(usage: &UsageBook, piece: &Piece) -> Option<Estimate> {
-    usage.counts.lock().get(&piece.name).cloned()
-}
-
 fn is_due(access: &Access, usage: &UsageBook, piece: &Piece) -> bool {
-    piece.has_changed(access, last_count(usage, piece))
+    piece.has_changed(access, usage.count(&piece.name))
 }
 
 /// Runs the counts that polls ask for. Never returns.
 pub(super) async fn follow(this: &ThisNode) {
     let mut rested_at = BTreeMap::<NamespaceId, Instant>::new();
     loop {
-        this.usage.count.notified().await;
+        this.usage.counting().until_asked().await;
         let began = Instant::now();
         rested_at.retain(|_, at| *at > began);
-        let mut wanted = this.usage.wanted.lock().clone();
-        wanted.retain(|id, _| rested_at.get(id).is_none_or(|at| *at <= began + REST_OWED_MAX));
+        let mut wanted = this.usage.wanted();
+        wanted.retain(|id| rested_at.get(id).is_none_or(|at| *at <= began + REST_OWED_MAX));
 
         for piece in pieces(&this.access, &this.replicas) {
-            if wanted.contains_key(&piece.name.2) && is_due(&this.access, &this.usage, &piece) {
+            if wanted.contains(&piece.name.2) && is_due(&this.access, &this.usage, &piece) {
                 let effort_ns = piece.measure(this, Precision::Exact, None).await;
                 *rested_at.entry(piece.name.2).or_insert(began) += Duration::from_nanos(effort_ns * REST_TIMES);
             }
         }
-        this.usage.counted.notify_waiters();
+        this.usage.counting().end();
     }
 }
 
@@ -62,7 +58,7 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
     let asked: BTreeSet<_> = namespaces.iter().collect();
     let mut pieces = pieces(&this.access, &this.replicas);
     pieces.retain(|piece| asked.contains(&piece.name.2));
-    usage.wanted.lock().extend(pieces.iter().map(|piece| (piece.name.2, began)));
+    usage.note_wanted(pieces.iter().map(|piece| piece.name.2));
 
     let is_cheap = |last: Estimate| last.size.precision == Precision::Exact && last.size.effort_bytes <= INLINE_EFFORT_BYTES_MAX;
     for piece in &pieces {
@@ -73,11 +69,11 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
 
     // The first round to end may have begun before this call.
     let is_awaited =
-        |piece: &Piece| is_due(&this.access, usage, piece) && last_count(usage, piece).is_none_or(|count| count.at < began);
+        |piece: &Piece| is_due(&this.access, usage, piece) && usage.count(&piece.name).is_none_or(|count| count.at < began);
     for _ in 0..2 {
         if pieces.iter().any(is_awaited) {
-            let counted = usage.counted.notified();
-            usage.count.notify_one();
+            let counted = usage.counting().next_end();
+            usage.counting().ask();
             let _ = timeout_at(began + WAIT_MAX, counted).await;
         }
     }
@@ -106,17 +102,16 @@ fn sums(this: &ThisNode) -> Usages {
         }
     }
 
-    forget_all_but(&this.usage, &pieces);
-    incomplete.extend(this.usage.handed_over.lock().keys());
+    incomplete.extend(this.usage.forget_all_but(&names(&pieces)));
     for id in incomplete {
-        sums.entry(id).or_default().load_us = INCOMPLETE;
+        mark_incomplete(sums.entry(id).or_default());
     }
     sums
 }
 
 /// Returns the last count, or a later estimate that is clearly lower. A large delete thus makes room before the next count.
 fn counted_bytes(usage: &UsageBook, piece: &Piece) -> Option<u64> {
-    let counted = last_count(usage, piece)?.size.live_bytes;
+    let counted = usage.count(&piece.name)?.size.live_bytes;
     let estimated = piece.last(usage).map_or(counted, |last| last.size.live_bytes);
     Some(if estimated < counted - counted / 5 { estimated } else { counted })
 }

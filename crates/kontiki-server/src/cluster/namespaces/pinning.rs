@@ -28,7 +28,7 @@ use crate::state::this_node::ThisNode;
 pub(crate) async fn pin(this: &ThisNode, origin: &Origin, name: &str, only_once: bool) -> Result<u64, CallError> {
     this.authorizer.authorize(origin, "Namespaces/Change", Need::Admin)?;
 
-    let _one_at_a_time = this.repartitioning.pinning.lock().await;
+    let _one_at_a_time = this.repartitioning.begin_pinning().await;
     let system = newest(this).await?;
     let change = async |change| change_namespace(this, origin, &change, this.access.version()).await;
     let known = || this.access.policy().namespaces().named(name).cloned();

@@ -34,14 +34,14 @@ fn problems(access: &Access, replicas: &Replicas) -> Vec<Problem> {
             problems.push(Problem::new(code::QUOTA_REACHED, severity, summary, remedy));
         };
 
-        if access.tenants.full(namespace.id).is_some() {
+        if access.tenants().full(namespace.id).is_some() {
             add(Severity::Critical, format!("{} bytes", quotas.bytes), "delete keys", "--bytes SIZE");
         }
         if totals.get(&namespace.id).is_some_and(|usage| usage.total_bytes >= quotas.total_bytes) {
             let quota = format!("{} bytes with history", quotas.total_bytes);
             add(Severity::Critical, quota, "run `etcdctl compact REVISION`", "--total-bytes SIZE");
         }
-        if access.tenants.blocked_s(namespace.id) >= BLOCKED_S_MIN {
+        if access.tenants().blocked_s(namespace.id) >= BLOCKED_S_MIN {
             add(Severity::Warning, format!("{} writes a second in advance", quotas.writes), "wait", "--writes N");
         }
     }

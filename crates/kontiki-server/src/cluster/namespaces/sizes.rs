@@ -8,24 +8,19 @@ use std::time::Duration;
 
 use kontiki_raft::Group;
 use kontiki_storage::size::Precision;
+use kontiki_types::KeyRange;
 use kontiki_types::namespace::{Quotas, Usages};
-use kontiki_types::{KeyRange, NamespaceId, PartitionId};
 use tokio::time::{Instant, sleep};
 
 use crate::state::allowance::Allowance;
 use crate::state::this_node::ThisNode;
-use crate::state::usage::{Estimate, UsageBook};
+use crate::state::usage::{Estimate, PieceName, UsageBook};
 use crate::state::{Access, Replicas, sizes};
 
 /// The loop sleeps this many times as long as it has worked, so estimates use at most 4% of a core.
 const REST_TIMES: u64 = 25;
 /// The cost in ns that is assumed for a count that has failed.
 const FAILED_EFFORT_NS: u64 = 500_000_000;
-/// How long a namespace's counts are kept after a node has last asked for them.
-const WANTED_FOR: Duration = Duration::from_secs(30);
-/// How long a node reports that it has dropped a count. The answers to one poll are at most this far apart, so a poll cannot miss
-/// both the former leader and its successor.
-const HAND_OVER_TIME: Duration = Duration::from_millis(500);
 /// A write is assumed to be in the engine this long after this node last saw the write. The delay exists because a transaction is
 /// resolved after its response is sent.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
@@ -35,7 +30,7 @@ const EXPIRY_SHOWS_AFTER: Duration = Duration::from_secs(10);
 /// The keys of one namespace in one partition that this node leads.
 pub(super) struct Piece {
     group: Group,
-    pub(super) name: (PartitionId, u64, NamespaceId),
+    pub(super) name: PieceName,
     range: KeyRange,
     has_quota: bool,
 }
@@ -57,13 +52,13 @@ pub(super) fn pieces(access: &Access, replicas: &Replicas) -> Vec<Piece> {
 
 impl Piece {
     pub(super) fn last(&self, usage: &UsageBook) -> Option<Estimate> {
-        usage.estimates.lock().get(&self.name).cloned()
+        usage.estimate(&self.name)
     }
 
     /// Returns whether the size may have changed since a measurement.
     pub(super) fn has_changed(&self, access: &Access, since: Option<Estimate>) -> bool {
         since.is_none_or(|last| {
-            let is_written = access.tenants.written_at(self.name.2).is_some_and(|at| at + APPLIED_WITHIN > last.at);
+            let is_written = access.tenants().written_at(self.name.2).is_some_and(|at| at + APPLIED_WITHIN > last.at);
             last.clock != self.group.reader().clock() && (is_written || last.at.elapsed() >= EXPIRY_SHOWS_AFTER)
         })
     }
@@ -75,7 +70,7 @@ impl Piece {
         let last = self.last(&this.usage).map(|last| last.size);
         match sizes::measure(this, &self.group, &self.range, precision, last.as_ref(), allowance).await {
             Ok((size, effort_ns)) => {
-                self.record(&this.usage, Estimate { size, at, clock });
+                this.usage.record(self.name, Estimate { size, at, clock });
                 effort_ns
             }
             Err(fault) => {
@@ -84,40 +79,10 @@ impl Piece {
             }
         }
     }
-
-    /// Stores a result. Measurements overlap, so a later one may have been stored already.
-    fn record(&self, usage: &UsageBook, new: Estimate) {
-        let is_wanted = usage.wanted.lock().contains_key(&self.name.2);
-        let mut counts = usage.counts.lock();
-        if counts.get(&self.name).is_none_or(|known| known.at <= new.at) {
-            if new.size.precision == Precision::Exact {
-                counts.insert(self.name, new.clone());
-            } else if !is_wanted {
-                counts.remove(&self.name);
-            }
-        }
-        drop(counts);
-
-        let mut estimates = usage.estimates.lock();
-        let combined = match estimates.remove(&self.name) {
-            Some(known) if known.at > new.at => Estimate { size: known.size.after(&new.size), ..known },
-            Some(known) => Estimate { size: new.size.after(&known.size), ..new },
-            None => new,
-        };
-        estimates.insert(self.name, combined);
-    }
 }
 
-/// Drops the sizes of the pieces that this node no longer leads, and notes the namespaces whose counts this affects.
-pub(super) fn forget_all_but(usage: &UsageBook, led: &[Piece]) {
-    let led: BTreeSet<_> = led.iter().map(|piece| piece.name).collect();
-    usage.estimates.lock().retain(|name, _| led.contains(name));
-
-    let mut handed_over = usage.handed_over.lock();
-    handed_over.retain(|_, at| at.elapsed() < HAND_OVER_TIME);
-    let mut counts = usage.counts.lock();
-    handed_over.extend(counts.keys().filter(|name| !led.contains(name)).map(|name| (name.2, Instant::now())));
-    counts.retain(|name, _| led.contains(name));
+pub(super) fn names(pieces: &[Piece]) -> BTreeSet<PieceName> {
+    pieces.iter().map(|piece| piece.name).collect()
 }
 
 /// Keeps the estimates up to date. Never returns.
@@ -125,8 +90,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
     loop {
         sleep(tick / 2).await;
         let mut due = pieces(&this.access, &this.replicas);
-        forget_all_but(&this.usage, &due);
-        this.usage.wanted.lock().retain(|_, asked| asked.elapsed() < WANTED_FOR);
+        this.usage.forget_all_but(&names(&due));
 
         due.retain(|piece| piece.has_changed(&this.access, piece.last(&this.usage)));
         // Refresh the oldest estimates first. A namespace without a quota can wait longer.
@@ -135,7 +99,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         due.sort_by_cached_key(waited);
         let mut rest = Duration::ZERO;
         for piece in due {
-            rest += Duration::from_nanos(piece.measure(this, Precision::Quick, Some(&this.usage.allowance)).await * REST_TIMES);
+            rest += Duration::from_nanos(piece.measure(this, Precision::Quick, Some(this.usage.allowance())).await * REST_TIMES);
             if rest >= tick / 2 {
                 break;
             }
@@ -149,14 +113,14 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
     let mut verified_at = BTreeMap::new();
     loop {
         sleep(tick).await;
-        verified_at.retain(|name, _| this.usage.estimates.lock().contains_key(name));
+        verified_at.retain(|name, _| this.usage.estimate(name).is_some());
         let is_unverified = |piece: &Piece| piece.last(&this.usage).is_some_and(|last| last.size.precision == Precision::Quick);
         let led = pieces(&this.access, &this.replicas);
         let next = led.into_iter().filter(is_unverified).min_by_key(|piece| verified_at.get(&piece.name).copied());
-        let Some(piece) = next.filter(|_| this.usage.allowance.allows_in_turn()) else { continue };
+        let Some(piece) = next.filter(|_| this.usage.allowance().allows_in_turn()) else { continue };
 
         verified_at.insert(piece.name, Instant::now());
-        piece.measure(this, Precision::Thorough, Some(&this.usage.allowance)).await;
+        piece.measure(this, Precision::Thorough, Some(this.usage.allowance())).await;
     }
 }
 
@@ -164,11 +128,10 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
 /// as after a failover or a split, makes its namespace's size unverified.
 pub(super) fn led(this: &ThisNode) -> Usages {
     let pieces = pieces(&this.access, &this.replicas);
-    let estimates = this.usage.estimates.lock();
     let mut sums = Usages::new();
     for piece in pieces {
-        let size = estimates.get(&piece.name).map(|estimate| &estimate.size);
-        let bytes = size.map_or(0, |size| size.live_bytes);
+        let size = piece.last(&this.usage).map(|estimate| estimate.size);
+        let bytes = size.as_ref().map_or(0, |size| size.live_bytes);
         let is_unverified = size.is_none_or(|size| size.precision == Precision::Quick);
         if bytes > 0 || is_unverified {
             let sum = sums.entry(piece.name.2).or_default();

@@ -38,8 +38,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
     let mut counts = BTreeMap::<PartitionId, (Instant, Duration)>::new();
     let is_needed = || this.access.policy().namespaces().all().any(|one| one.quotas.total_bytes != Quotas::UNLIMITED);
     loop {
-        // The sender lives as long as the node.
-        let _ = this.access.adopted.subscribe().wait_for(|_| is_needed()).await.map(drop);
+        this.access.until(is_needed).await;
         let limited: Vec<(u64, Group)> =
             this.replicas.all().into_iter().filter_map(|group| Some((quota_of(&this.access, &group)?, group))).collect();
         counts.retain(|partition, _| limited.iter().any(|(_, group)| group.partition() == *partition));
@@ -58,9 +57,9 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
             }
         }
 
-        this.usage.recounted.notify_waiters();
+        this.usage.recounting().end();
         sleep(PAUSE).await;
-        let _ = timeout(tick / 2, this.usage.recount.notified()).await;
+        let _ = timeout(tick / 2, this.usage.recounting().until_asked()).await;
     }
 }
 
@@ -84,11 +83,11 @@ pub(crate) async fn measure(this: &ThisNode, group: &Group, wait_max: Duration) 
     if is_in_doubt() {
         let settled = async {
             loop {
-                let recounted = this.usage.recounted.notified();
+                let recounted = this.usage.recounting().next_end();
                 if !is_in_doubt() {
                     break;
                 }
-                this.usage.recount.notify_one();
+                this.usage.recounting().ask();
                 recounted.await;
             }
         };
@@ -104,7 +103,7 @@ pub(crate) async fn check_room(this: &ThisNode, group: &Group, within: Duration)
         // Only the leader enforces the quota, because a follower may not have applied a compaction yet. A follower refuses the
         // write later in any case, and names the leader.
         Some((bytes, quota)) if bytes >= quota && group.is_leader() => {
-            let name = this.access.tenants.refuse_bytes(namespace_of(group));
+            let name = this.access.tenants().refuse_bytes(namespace_of(group));
             let why = format!(
                 "the namespace {name} holds {bytes} bytes with its history, its quota is {quota}; compact it, or ask for more \
                  (kontiki namespace set {name} --total-bytes SIZE)"

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_types::namespace::{UsageQuery, Usages};
 use kontiki_types::{CallError, Denial, NamespaceId, NodeId};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{counts, sizes, total};
 use crate::state::tenants::Crowd;
@@ -17,15 +17,10 @@ use crate::state::usage::Reports;
 
 /// The timeout of a usage request to one node.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the last usage report of an unresponsive node still counts. After that, other nodes lead its partitions.
-const REPORT_HOLDS: Duration = Duration::from_secs(5);
 /// How long a write to a namespace at its byte quota waits for the namespace's size to be measured again.
 const REMEASURE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of puts per namespace that wait for a new measurement. Each keeps its values in memory.
 const REMEASURE_PUTS_MAX: usize = 16;
-/// The minimum pause between two size measurements of full namespaces. The pause is also at least three times the duration of the
-/// last measurement.
-const REMEASURE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Returns the namespaces' usage on this node. The sizes of `query.fresh` include only what has been counted.
 pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
@@ -36,7 +31,7 @@ pub(crate) async fn own(this: &ThisNode, query: &UsageQuery) -> Usages {
     }
 
     let policy = this.access.policy();
-    let mut usages = sum([&counted, &estimated, &total::led(&this.access, &this.replicas), &this.access.tenants.asked()]);
+    let mut usages = sum([&counted, &estimated, &total::led(&this.access, &this.replicas), &this.access.tenants().asked()]);
     usages.retain(|id, _| policy.namespaces().get(*id).is_some_and(|found| !query.only_limited || found.quotas.has_limit()));
     usages
 }
@@ -86,19 +81,19 @@ pub(super) async fn exchange(this: &ThisNode, tick: Duration) {
     let mut ticked = Instant::now();
     loop {
         sleep(tick).await;
-        this.access.tenants.tick(std::mem::replace(&mut ticked, Instant::now()).elapsed(), &sizes::led(this));
+        this.access.tenants().tick(std::mem::replace(&mut ticked, Instant::now()).elapsed(), &sizes::led(this));
         if this.access.policy().namespaces().all().any(|namespace| namespace.quotas.has_limit()) {
             let (total, nodes) = poll(this, Vec::new(), &heard).await;
-            this.access.tenants.hear(&total, nodes);
+            this.access.tenants().hear(&total, nodes);
         }
         poll_counts(this).await;
     }
 }
 
 async fn poll_counts(this: &ThisNode) {
-    let suspects = this.access.tenants.maybe_full();
-    let total = if suspects.is_empty() { Usages::new() } else { poll(this, suspects, &this.usage.heard_counts).await.0 };
-    this.access.tenants.hear_counts(&total);
+    let suspects = this.access.tenants().maybe_full();
+    let total = if suspects.is_empty() { Usages::new() } else { poll(this, suspects, this.usage.heard_counts()).await.0 };
+    this.access.tenants().hear_counts(&total);
 }
 
 /// Asks all nodes for the usage of the namespaces with quotas or, if `fresh` lists any, for the counts of those. Returns the sum
@@ -112,45 +107,29 @@ async fn poll(this: &ThisNode, fresh: Vec<NamespaceId>, reports: &Reports) -> (U
         usages
     };
 
-    let mut reports = reports.lock();
-    reports.extend(others.into_iter().map(|(node, usages)| (node, (asked, selected(usages)))));
-    reports.retain(|_, (asked, _)| asked.elapsed() < REPORT_HOLDS);
-    let own = selected(own);
-    (sum(reports.values().map(|(_, usages)| usages).chain([&own])), reports.len() + 1)
-}
-
-/// Waits for a poll of the counts that begins after this call.
-async fn remeasure(this: &ThisNode) {
-    let arrived = Instant::now();
-    let mut last = this.usage.remeasured.lock().await;
-    if last.is_none_or(|(began, _)| began <= arrived) {
-        sleep_until(last.map_or(arrived, |(_, next)| next)).await;
-        let began = Instant::now();
-        // Set the pause first, so that the next caller honours the pause even if this caller is cancelled.
-        *last = Some((last.map_or(arrived, |(before, _)| before), began + REMEASURE_PAUSE));
-        poll_counts(this).await;
-        *last = Some((began, Instant::now() + REMEASURE_PAUSE.max(3 * began.elapsed())));
-    }
+    let mut reports = reports.update(asked, others.into_iter().map(|(node, usages)| (node, selected(usages))));
+    reports.push(selected(own));
+    (sum(&reports), reports.len())
 }
 
 /// Checks that a namespace has room for a put. A full namespace is measured again before the put is refused, so a delete
 /// makes room immediately. Concurrent puts share one measurement.
 pub(crate) async fn check_room(this: &ThisNode, id: NamespaceId) -> Result<(), CallError> {
-    if this.access.tenants.full(id).is_none() {
+    if this.access.tenants().full(id).is_none() {
         return Ok(());
     }
     let again = async {
-        remeasure(this).await;
-        while this.access.tenants.awaits_count(id) {
-            remeasure(this).await;
+        this.usage.remeasure(poll_counts(this)).await;
+        while this.access.tenants().awaits_count(id) {
+            this.usage.remeasure(poll_counts(this)).await;
         }
     };
     // If too many puts are waiting, or the measurement times out, the last count decides.
-    if let Some(_place) = this.access.tenants.join(id, Crowd::Measuring, REMEASURE_PUTS_MAX) {
+    if let Some(_place) = this.access.tenants().join(id, Crowd::Measuring, REMEASURE_PUTS_MAX) {
         let _ = timeout(REMEASURE_TIMEOUT, again).await;
     }
-    let Some((bytes, quota)) = this.access.tenants.full(id) else { return Ok(()) };
-    let name = this.access.tenants.refuse_bytes(id);
+    let Some((bytes, quota)) = this.access.tenants().full(id) else { return Ok(()) };
+    let name = this.access.tenants().refuse_bytes(id);
     let why = format!(
         "the namespace {name} holds about {bytes} bytes, its quota is {quota}; delete something, or ask for more (kontiki namespace set {name} --bytes SIZE)"
     );

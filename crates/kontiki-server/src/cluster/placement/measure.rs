@@ -125,7 +125,7 @@ impl Load {
         let requests_ns = price_ns.wrapping_sub(self.price_ns);
         let apply_ns = self.meter.apply_ns();
 
-        let told = *this.repartitioning.received_settings.lock();
+        let told = this.repartitioning.received_settings();
         let millicores = this.meters.capacity.lock().millicores;
         self.apply.tick(elapsed, apply_ns.wrapping_sub(self.apply_ns), Vec::new(), &told);
 
@@ -216,7 +216,7 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
         sleep(periods.tick / 2).await;
         debt_bytes = debt_bytes.saturating_sub(EFFORT_BYTES_PER_TICK / 2);
         let meters = this.meters.all();
-        let limit_bytes = least_split_bytes(&this.repartitioning.received_settings.lock());
+        let limit_bytes = least_split_bytes(&this.repartitioning.received_settings());
         estimates.retain(|partition, last| meters.get(partition).is_some_and(|meter| Arc::ptr_eq(meter, &last.meter)));
         let mut due = Vec::new();
         for (partition, meter) in meters.iter() {

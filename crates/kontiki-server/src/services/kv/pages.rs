@@ -38,7 +38,7 @@ pub(super) fn paced<T: Send + 'static>(
             };
 
             while place.is_none() {
-                match this.admission.forward_in(&this.access.tenants, namespace) {
+                match this.admission.forward_in(this.access.tenants(), namespace) {
                     Ok(again) => place = Some(again),
                     Err(_) => sleep(RETRY_AFTER).await,
                 }

@@ -34,7 +34,7 @@ impl Authorizer {
         }
         // Fetch newer access rules, because the caller may have received the id from the system partition's leader before this
         // node learned of the namespace.
-        self.access.behind.notify_one();
+        self.access.note_behind();
         Err(CallError::unavailable(format!(
             "{} does not know namespace {id} yet; `kontiki namespace list` shows the ids",
             self.node
@@ -88,7 +88,7 @@ impl Authorizer {
 
     /// Returns whether a caller may see both bounds of a partition.
     pub(crate) fn shows(&self, origin: &Origin, Descriptor { range, .. }: &Descriptor) -> bool {
-        !self.access.tenants.is_used() || !(self.hides(origin, &range.start) || self.hides(origin, &range.end))
+        !self.access.tenants().is_used() || !(self.hides(origin, &range.start) || self.hides(origin, &range.end))
     }
 
     /// Returns the map as a caller may see it. Partition bounds reveal keys, so bounds in namespaces that the caller cannot see
@@ -98,7 +98,7 @@ impl Authorizer {
         // own.
         let is_node = origin.on_behalf.is_none()
             && origin.link.as_ref().is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }));
-        if is_node || self.is_exempt(origin) || !self.access.tenants.is_used() {
+        if is_node || self.is_exempt(origin) || !self.access.tenants().is_used() {
             return map;
         }
         let mask = |bound: &mut Bytes, number: usize| {

@@ -16,7 +16,7 @@ use crate::state::this_node::ThisNode;
 
 /// Like [`super::change`], for etcd's accounts and roles. A change that has no effect is not written.
 pub(crate) async fn change_logins(this: &ThisNode, origin: &Origin, change: &LoginChange, after: u64) -> Result<u64, CallError> {
-    let _one_at_a_time = this.access.changing.lock().await;
+    let _one_at_a_time = this.access.begin_change().await;
     let system = newest(this).await?;
     let policy = Arc::clone(&this.access.policy());
     this.authorizer.authorize(origin, "Access/ChangeLogins", Need::Admin)?;
