@@ -36,7 +36,7 @@ const SEAMS: &[&str] = &[
     "crates/kontiki-backup/src/catalog/dates.rs", // a restore has no cluster to ask for the time
     "crates/kontiki-backup/src/rebuild/place.rs", // clears and moves the files of a restored data directory
     "crates/kontiki-backup/src/store/local.rs",
-    "crates/kontiki-backup/src/target/resumable.rs", // locks and clears the directory of a backup
+    "crates/kontiki-backup/src/target/locked.rs", // locks and clears the directory of a backup
     "crates/kontiki-cli/",
     "crates/kontiki-client/src/dial.rs",
     "crates/kontiki-client/src/dial/lookup.rs",

@@ -2,12 +2,10 @@
 //!
 //! ```text
 //!   cluster ── pages at version T ──> channel ──> parts (written by a thread that may block) ──> manifest
-//!                                                   └── progress after each part: the same command resumes
 //! ```
 //!
 //! **Invariant:** a backup that reports success can be restored. Before its manifest is written, it is read back together
-//! with the earlier backups in its chain. A failed backup can either be resumed or is removed, so it never blocks the next
-//! one.
+//! with the earlier backups in its chain. A failed backup is removed, so it never blocks the next one.
 
 pub(crate) mod contents;
 mod job;
@@ -39,8 +37,8 @@ use crate::target::Target;
 
 /// One backup of a running cluster: a consistent snapshot of all namespaces, with their quotas and the cluster's users.
 ///
-/// Dropping the future of [`Backup::run`] stops the backup. If a backup to a local directory stops or fails, repeating the call
-/// resumes it. A backup to S3 removes its files instead, so repeating the call starts over.
+/// Dropping the future of [`Backup::run`] stops the backup. A backup that stops or fails removes its files, and repeating the call
+/// starts over.
 #[must_use = "a backup does nothing until it is run"]
 pub struct Backup {
     client: Client,
@@ -120,7 +118,7 @@ impl Backup {
         Self { cancel: Box::pin(cancel), ..self }
     }
 
-    /// Makes the backup, or completes one that was interrupted, and reads it back.
+    /// Makes the backup and reads it back.
     pub async fn run(self) -> Result<Summary, Error> {
         let Self { client, to, base, only, checks_chain, part_bytes, reporter, mut cancel, lineage, pace } = self;
         to.check()?;

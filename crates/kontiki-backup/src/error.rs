@@ -47,7 +47,7 @@ pub(crate) fn io_error(action: impl fmt::Display, error: &io::Error) -> Error {
 pub(crate) fn failed(action: &str, place: impl fmt::Display, error: &io::Error) -> Error {
     let failure = io_error(format!("{action} {place}"), error);
     if Fault::is_out_of_space(error) {
-        return failure.with_advice("free space on that disk and run the same command again: it resumes where it stopped");
+        return failure.with_advice("free space on that disk and run the same command again");
     }
     failure
 }

@@ -29,15 +29,12 @@ mod tenancy;
 
 /// The file that marks a backup as complete.
 pub(crate) const MANIFEST: &str = "MANIFEST";
-/// The file that lets an interrupted backup resume.
-pub(crate) const PROGRESS: &str = "PROGRESS";
 /// The file that reserves a location for one run. Its name sorts after `MANIFEST`, so a listing reports `WRITER` after
 /// `MANIFEST`.
 pub(crate) const WRITER: &str = "WRITER";
 /// The subfolder of a backup that holds its data files, which are called parts.
 pub(crate) const PARTS: &str = "parts";
-/// The size at which a part file is closed and the next is started. Larger parts mean fewer files, but more work lost in an
-/// interruption.
+/// The size at which a part file is closed and the next is started.
 pub(crate) const PART_BYTES: u64 = 64 * 1024 * 1024;
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The location that a backup is being written to, and that no second backup may use meanwhile.
 
 pub(crate) mod claimed;
-pub(crate) mod resumable;
+pub(crate) mod locked;
 
 use std::sync::Arc;
 
@@ -10,28 +10,23 @@ use kontiki_types::Error;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::claimed::Claimed;
-use self::resumable::Resumable;
+use self::locked::Locked;
 use crate::blocking::{OffThread, blocking, off_thread};
-use crate::format::manifest::{Manifest, Progress};
+use crate::format::manifest::Manifest;
 use crate::report::Reporter;
 use crate::store::Location;
 
-/// The steps of a backup that depend on how its location is reserved. They block, and so does dropping a destination.
+/// The steps of a backup that depend on how its location is reserved. They block, and so does dropping a destination, which
+/// removes an unfinished backup.
 pub(crate) trait Destination: Send + Sync {
-    /// Returns the progress of an interrupted backup in the location, if there is one and it can be resumed.
-    fn progress(&self) -> Result<Option<Progress>, Error>;
-
     /// Starts a new backup, discarding any unfinished one.
-    fn begin(&self, manifest: Manifest) -> Result<Progress, Error>;
+    fn begin(&self) -> Result<(), Error>;
 
-    /// Records that a part is durable.
-    fn record(&self, progress: &Progress) -> Result<(), Error>;
+    /// Checks that the location still belongs to this run.
+    fn check(&self) -> Result<(), Error>;
 
     /// Writes the manifest, which completes the backup. `base` is the location of its base.
     fn commit(&self, manifest: &Manifest, base: Option<&Location>) -> Result<(), Error>;
-
-    /// Removes an unfinished backup.
-    fn clear(&self) -> Result<(), Error>;
 }
 
 struct Held {
@@ -44,20 +39,16 @@ struct Held {
 /// cancelled.
 pub(crate) struct Target {
     pub dir: Location,
-    /// Whether a later run can resume the backup if this one fails.
-    pub is_resumable: bool,
     held: Arc<OffThread<Held>>,
     released: CancellationToken,
 }
 
 impl Target {
-    /// Reserves a location. Only an unscheduled backup to a local directory is resumable, because a schedule uses each location
-    /// only once.
+    /// Reserves a location. Only an unscheduled backup to a local directory uses a file lock.
     pub(crate) async fn claim(dir: Location, is_scheduled: bool, reporter: Reporter) -> Result<Self, Error> {
         let claiming = blocking(move || {
-            let is_resumable = !is_scheduled && dir.local().is_some();
-            let destination: Box<dyn Destination> = if is_resumable {
-                Box::new(Resumable::claim(&dir.path, reporter)?)
+            let destination: Box<dyn Destination> = if !is_scheduled && dir.local().is_some() {
+                Box::new(Locked::claim(&dir.path)?)
             } else if is_scheduled {
                 Box::new(Claimed::claim(&dir)?)
             } else {
@@ -65,7 +56,7 @@ impl Target {
             };
             let released = CancellationToken::new();
             let held = Arc::new(off_thread(Held { destination, _until_released: released.clone().drop_guard() }));
-            Ok(Self { dir, is_resumable, held, released })
+            Ok(Self { dir, held, released })
         });
         claiming.await
     }

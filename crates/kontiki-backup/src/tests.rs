@@ -52,13 +52,14 @@ async fn write_with(dir: Location, cluster: ClusterId, ms: u64, base: Option<Loc
         let claimed = Claimed::claim(&dir)?;
         let version = Version::from_ms(ms);
         let recorded = base.as_ref().map(|base| Stored::open(base)?.as_base_of(&dir)).transpose()?;
-        let mut progress = claimed.begin(Manifest::new(cluster, version, recorded, Vec::new()))?;
-        let mut part = PartWriter::create(&dir.join(PARTS), &progress.manifest.header(1))?;
+        claimed.begin()?;
+        let mut manifest = Manifest::new(cluster, version, recorded, Vec::new());
+        let mut part = PartWriter::create(&dir.join(PARTS), &manifest.header(1))?;
         part.push(&Entry { key: ms.to_string().into(), value: Some("value".into()), version, ttl_ms: None })?;
-        progress.done(part.finish()?, "".into());
-        progress.manifest.set_origin(origin);
-        claimed.record(&progress)?;
-        claimed.commit(&progress.manifest, base.as_ref())
+        manifest.add_part(part.finish()?);
+        manifest.set_origin(origin);
+        claimed.check()?;
+        claimed.commit(&manifest, base.as_ref())
     });
     writing.await
 }

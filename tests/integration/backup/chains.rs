@@ -2,12 +2,16 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
+use kontiki_backup::{Backup, Summary};
 use kontiki_client::{Client, ScanOptions};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::program::{self, Said};
 use kontiki_types::{ErrorKind, ReadLevel, Version};
+use tokio::sync::oneshot;
+use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{ASK_EVERY, STORAGE, fill, json, version};
@@ -110,58 +114,26 @@ async fn the_root_of_a_volume_takes_a_backup() {
     assert_eq!(json(run(&cluster, "restore --from volume --data restored").await)["rows"], 1);
 }
 
-/// Leaves an interrupted backup in `to`, with at least one finished part file. Returns the backup's version.
-async fn interrupt(cluster: &Cluster, to: &str, base: &str) -> Version {
-    // A folder at the path of the second part file makes the command fail after the first.
-    let obstacle = cluster.folder().join(to).join("parts/000002.new");
-    fs::create_dir_all(&obstacle).expect("made");
-    run(cluster, format!("backup --part-bytes 1 --to {to} {base}").trim()).await.expect_failure(STORAGE, &["000002.new"]);
-    fs::remove_dir(&obstacle).expect("removed");
-    let progress = fs::read_to_string(cluster.folder().join(to).join("PROGRESS")).expect("it can resume");
-    let json = progress.rsplit_once("crc32 ").expect("a checksum").0;
-    version(&serde_json::from_str::<serde_json::Value>(json).expect("JSON")["manifest"])
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_cannot_resume_starts_over() {
-    let (mut cluster, client) = start("1h").await;
-    json(run(&cluster, "backup --to base").await);
-    fill(&client, 1200).await;
-    let starts_over = async |cluster: &Cluster, to: &str, why: &str| {
-        let said = run(cluster, &format!("backup --to {to}")).await;
-        assert!(said.err.contains(why) && said.err.contains("starting over"), "{}", said.err);
-        assert!(json(said)["rows"].as_u64() > Some(1200));
-        json(run(cluster, &format!("backup verify {to}")).await);
+/// Runs a backup that pauses after its first page while a command runs. Returns its summary and its notes.
+async fn backup_around(cluster: &Cluster, backup: Backup, line: &str) -> (Summary, String) {
+    let (paused, is_paused) = oneshot::channel();
+    let (go_on, may_go_on) = oneshot::channel();
+    let pause = Mutex::new(Some((paused, may_go_on)));
+    let on_progress = move |_| {
+        let first = pause.lock().expect("not poisoned").take();
+        if let Some((paused, may_go_on)) = first {
+            paused.send(()).expect("the test waits");
+            block_in_place(|| may_go_on.blocking_recv()).expect("the test goes on");
+        }
     };
-    interrupt(&cluster, "was-incremental", "--base base").await;
-    starts_over(&cluster, "was-incremental", "another cluster or base").await;
+    let (notes, noted) = mpsc::channel();
+    let on_note = move |note: &str| drop(notes.send(note.to_owned()));
+    let running = tokio::spawn(backup.on_progress(on_progress).on_note(on_note).run());
 
-    interrupt(&cluster, "lost-a-part", "").await;
-    fs::remove_file(cluster.folder().join("lost-a-part/parts/000001")).expect("removed");
-    starts_over(&cluster, "lost-a-part", "is missing").await;
-
-    // The finished part holds a row that the reverted cluster never had.
-    cluster.node(1).stop().await;
-    let data = cluster.node(1).data().to_owned();
-    let copy = cluster.folder().join("copy");
-    assert!(std::process::Command::new("cp").arg("-a").args([&data, &copy]).status().expect("it runs").success());
-    cluster.node(1).start();
-    client.put("0", "undone").await.expect("put");
-    interrupt(&cluster, "reverted", "").await;
-    cluster.node(1).stop().await;
-    fs::remove_dir_all(&data).and_then(|()| fs::rename(&copy, &data)).expect("reverted");
-    cluster.node(1).start();
-    cluster.all_ready().await;
-    let client = cluster.client().await.with_timeout(DEADLINE);
-    client.put("later", "1").await.expect("put");
-    starts_over(&cluster, "reverted", "another history").await;
-
-    let begun = interrupt(&cluster, "too-old", "").await;
-    cluster.node(1).stop().await;
-    cluster.node(1).set("--retention", "10s");
-    cluster.node(1).start();
-    until_too_old(&client, begun).await;
-    starts_over(&cluster, "too-old", "older than the oldest one kept").await;
+    is_paused.await.expect("it reads a page");
+    run(cluster, line).await.expect_ok();
+    go_on.send(()).expect("the backup waits");
+    (running.await.expect("no panic").expect("made"), noted.try_iter().collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,24 +142,19 @@ async fn a_backup_starts_over_for_a_replaced_namespace_and_leaves_out_a_deleted_
     for line in ["namespace create orders", "-n orders put o 1", "-n orders backup --to orders", "backup --to base"] {
         run(&cluster, line).await.expect_ok();
     }
-    // The backups are interrupted in the namespace `default`, before they reach the namespace `orders`.
+    // The backups pause in the namespace `default`, before they reach the namespace `orders`.
     fill(&client, 1200).await;
-    interrupt(&cluster, "full", "").await;
-    interrupt(&cluster, "next", "--base base").await;
-    run(&cluster, "restore --from orders --into orders --replace").await.expect_ok();
-    for (line, rows) in [("backup --to full", 1202), ("backup --to next --base base", 1201)] {
-        let said = run(&cluster, line).await;
-        assert!(said.err.contains("orders (ns2) was replaced") && said.err.contains("starting over"), "{}", said.err);
-        let made = json(said);
-        assert_eq!(made["namespaces"], serde_json::json!(["default", "orders"]));
-        assert_eq!(made["rows"], rows);
+    let to = |name: &str| Backup::new(&client, cluster.folder().join(name));
+    for (backup, rows) in [(to("full"), 1202), (to("next").base(cluster.folder().join("base")), 1201)] {
+        let (made, notes) = backup_around(&cluster, backup, "restore --from orders --into orders --replace").await;
+        assert!(notes.contains("was replaced") && notes.contains("starting over"), "{notes}");
+        assert_eq!(made.namespaces, ["default", "orders"]);
+        assert_eq!(made.rows, rows);
     }
 
-    interrupt(&cluster, "last", "").await;
-    run(&cluster, "namespace delete orders").await.expect_ok();
-    let said = run(&cluster, "backup --to last").await;
-    assert!(said.err.contains("was deleted meanwhile") && !said.err.contains("starting over"), "{}", said.err);
-    assert_eq!(json(said)["namespaces"], serde_json::json!(["default"]));
+    let (made, notes) = backup_around(&cluster, to("last"), "namespace delete orders").await;
+    assert!(notes.contains("was deleted meanwhile") && !notes.contains("starting over"), "{notes}");
+    assert_eq!(made.namespaces, ["default"]);
 }
 
 #[tokio::test]

@@ -125,7 +125,7 @@ async fn damage_is_found(file: &Path, dir: &Path, samples: usize) {
     fs::write(file, &good).expect("writable");
 }
 
-/// Kills a backup once it has finished a part file, and runs it again. It must resume at the same version.
+/// Kills a backup once it has finished a part file, and runs it again. It must start over.
 async fn interrupted(cluster: &Cluster, to: &Path) -> serde_json::Value {
     let addrs = cluster.addrs();
     let args =
@@ -138,10 +138,8 @@ async fn interrupted(cluster: &Cluster, to: &Path) -> serde_json::Value {
     }
     first.kill().await.expect("killed");
     assert!(!to.join("MANIFEST").exists(), "it ended before it could be interrupted: give it more rows");
-    program::run(["backup", "verify", &text(to)]).await.expect_failure(STORAGE, &["interrupted", "again to resume it"]);
-    let again = program::run(&args).await;
-    assert!(again.err.contains("resuming the backup of version"), "{}", again.err);
-    json(again)
+    program::run(["backup", "verify", &text(to)]).await.expect_failure(STORAGE, &["interrupted"]);
+    json(program::run(&args).await)
 }
 
 /// Runs a workload against a restored or recovered cluster while two more nodes join and the original node is killed, and checks
@@ -263,12 +261,10 @@ async fn a_full_disk_costs_a_backup_and_a_restore_nothing_but_a_second_attempt()
     let backup = text(&dir);
     let backup = ["backup", "--part-bytes", "1000000", "--to", &backup];
     let said = program::run_at(&addrs, &backup).await;
-    said.expect_failure(STORAGE, &["No space left", "free space on that disk", "resumes where it stopped"]);
-    program::run(["backup", "verify", &to]).await.expect_failure(STORAGE, &["interrupted"]);
+    said.expect_failure(STORAGE, &["No space left", "free space on that disk"]);
+    assert!(!dir.exists(), "a failed backup frees its space");
     disk.resize(64);
-    let again = program::run_at(&addrs, &backup).await;
-    assert!(again.err.contains("resuming the backup"), "{}", again.err);
-    again.expect_ok();
+    program::run_at(&addrs, &backup).await.expect_ok();
     program::run(["backup", "verify", &to]).await.expect_ok();
 
     // Whichever part of the new node runs out of space first, the command must fail promptly instead of waiting for the
@@ -321,6 +317,5 @@ async fn a_base_that_is_older_than_what_the_cluster_keeps_is_refused() {
 
     let said = program::run_at(&addrs, &["backup", "--to", &text(&next), "--base", &text(&full)]).await;
     said.expect_failure(2, &["is older than the oldest one kept", "begin a full backup in a new directory"]);
-    assert!(!said.err.contains("the same command resumes"), "it would only end in the same way: {}", said.err);
     assert!(!next.exists(), "a backup that cannot be completed leaves nothing");
 }

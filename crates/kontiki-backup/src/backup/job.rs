@@ -1,4 +1,4 @@
-//! One run of a backup: it resumes or begins, copies the rows, reads them back, and writes the manifest.
+//! One run of a backup: it begins, copies the rows, reads them back, and writes the manifest.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use super::lineage::{self, Lineage};
 use super::page::{Page, Pages};
 use super::pages::{Age, pages};
 use crate::blocking::blocking;
-use crate::error::{ErrorExt as _, bad_file, cancelled, usage};
+use crate::error::{ErrorExt as _, cancelled, usage};
 use crate::format::PARTS;
 use crate::format::chain::{Chain, Stored};
-use crate::format::manifest::{Base, Manifest, Progress};
+use crate::format::manifest::{Base, Manifest};
 use crate::format::origin::Origin;
 use crate::format::part::PartWriter;
 use crate::pace::Pace;
@@ -62,17 +62,7 @@ impl Job {
 
     /// Writes all parts, and returns their manifest.
     async fn write_parts(&self) -> Result<Manifest, Error> {
-        let found = self.target.run(|destination| destination.progress()).await?;
-        if let Some(progress) = self.resumable(found)? {
-            match self.complete(progress).await {
-                Err(failure) if is_permanent(&failure) => {
-                    self.reporter.note(format!("the interrupted backup cannot be completed ({failure}); starting over"));
-                }
-                ended => return ended.map_err(|failure| self.advised(failure)),
-            }
-        }
-        let progress = self.begin().await?;
-        let ended = match self.complete(progress).await {
+        let ended = match self.complete(self.begin().await?).await {
             // A namespace was replaced during the backup. Start over only once, so that frequent replacements cause an error
             // instead of an endless backup.
             Err(failure) if self.only.is_none() && failure.kind() == ErrorKind::NoNamespace => {
@@ -84,35 +74,16 @@ impl Job {
         ended.map_err(|failure| self.advised(failure))
     }
 
-    /// Returns the progress of an interrupted backup, if it matches the requested one.
-    fn resumable(&self, found: Option<Progress>) -> Result<Option<Progress>, Error> {
-        let Some(progress) = found else { return Ok(None) };
-        let manifest = &progress.manifest;
-        let to = &self.target.dir;
-        let only = self.only.as_deref();
-        // An interrupted backup of other namespaces belongs to another backup job, which may still resume it, so do not discard
-        // it.
-        if !only.map_or(manifest.only().is_none(), |name| manifest.only().is_some_and(|held| held.is_called(name))) {
-            return Err(bad_file(format!("{to} holds an interrupted backup with another --namespace; give a new directory")));
-        }
-        let base_crc32 = self.base.as_ref().map(|base| base.manifest_crc32);
-        if manifest.cluster != self.cluster || manifest.base.as_ref().map(|base| base.manifest_crc32) != base_crc32 {
-            self.reporter.note(format!("{to} holds an interrupted backup of another cluster or base; starting over"));
-            return Ok(None);
-        }
-        self.reporter.note(format!("resuming the backup of version {} after {} parts", manifest.version, manifest.parts.len()));
-        Ok(Some(progress))
-    }
-
-    /// Chooses the snapshot version, and records the start.
-    async fn begin(&self) -> Result<Progress, Error> {
+    /// Chooses the snapshot version, and clears the location.
+    async fn begin(&self) -> Result<Manifest, Error> {
         let base = self.recorded_base().await?;
         let mut manifest = contents::manifest(&self.client, self.only.as_deref(), self.cluster, base, &self.reporter).await?;
         if let Some(base) = &self.base {
             check_selection(base, &manifest)?;
         }
         manifest.set_origin(Origin { taken_ms: Some(self.client.users().await?.now_ms), ..Origin::default() });
-        self.target.run(move |destination| destination.begin(manifest)).await
+        self.target.run(move |destination| destination.begin()).await?;
+        Ok(manifest)
     }
 
     async fn recorded_base(&self) -> Result<Option<Base>, Error> {
@@ -121,27 +92,18 @@ impl Job {
         blocking(move || base.map(|base| base.as_base_of(&to)).transpose()).await
     }
 
-    /// Copies the remaining rows and reads everything back. Removes the backup if it can never be completed.
-    async fn complete(&self, progress: Progress) -> Result<Manifest, Error> {
-        let is_resumed = !progress.manifest.parts.is_empty();
-        let completed = async { self.read_back(self.copy(progress).await?, is_resumed).await }.await;
-        if self.target.is_resumable
-            && completed.as_ref().is_err_and(is_permanent)
-            && let Err(failure) = self.target.run(|destination| destination.clear()).await
-        {
-            self.reporter.note(failure.message());
-        }
-        completed
+    /// Copies the rows and reads everything back.
+    async fn complete(&self, manifest: Manifest) -> Result<Manifest, Error> {
+        self.read_back(self.copy(manifest).await?).await
     }
 
-    async fn copy(&self, progress: Progress) -> Result<Manifest, Error> {
-        let Some(from) = progress.next() else { return Ok(progress.manifest) };
-        let age = Age::of(&self.client, &progress.manifest).await?;
-        let pages = pages(&self.client, &progress.manifest, age, self.base.as_ref(), from, self.reporter.clone());
+    async fn copy(&self, manifest: Manifest) -> Result<Manifest, Error> {
+        let age = Age::of(&self.client, &manifest).await?;
+        let pages = pages(&self.client, &manifest, age, self.base.as_ref(), self.reporter.clone());
         let (sender, receiver) = mpsc::channel(PAGES_WAITING_MAX);
         let folder = self.target.dir.join(PARTS);
         let part_bytes = self.part_bytes;
-        let writing = self.target.run(move |destination| write(destination, &folder, progress, part_bytes, receiver));
+        let writing = self.target.run(move |destination| write(destination, &folder, manifest, part_bytes, receiver));
         let read = self.read(pages, sender).await;
         // Check the writer's result first. A writer that fails closes the channel, so its error is the cause of any error in
         // sending.
@@ -165,28 +127,25 @@ impl Job {
         }
     }
 
-    /// Reads back the new part files. If they continue earlier backups or an interrupted run, also compares the result with the
-    /// cluster. This is done last, because an earlier backup may be deleted while this one runs.
-    async fn read_back(&self, mut manifest: Manifest, is_resumed: bool) -> Result<Manifest, Error> {
-        // The base may have moved since the backup was interrupted.
-        manifest.base = self.recorded_base().await?;
+    /// Reads back the new part files. If they continue earlier backups, also compares the result with the cluster.
+    /// This is done last, because an earlier backup may be deleted while this one runs.
+    async fn read_back(&self, manifest: Manifest) -> Result<Manifest, Error> {
         let new = Arc::new(Stored { dir: self.target.dir.clone(), manifest, manifest_crc32: 0, is_one_file: false });
         new.verify(self.pace).await?;
 
         let mut manifest = new.manifest.clone();
         let base = self.base.as_ref().map(|base| base.dir.clone());
         let is_compared = match (&base, &self.lineage) {
-            (None, _) => is_resumed,
+            (None, _) => false,
             (Some(_), Some(lineage)) => !lineage.is_unbroken(&self.client).await,
             (Some(_), None) => self.checks_chain,
         };
 
         if is_compared {
             let chain = blocking(move || Chain::ending_in(new, base.as_ref())).await.map_err(broken_chain)?;
-            let checked = lineage::check(&self.client, chain, is_resumed, self.pace).await;
+            let checked = lineage::check(&self.client, chain, self.pace).await;
             let advice = "an incremental backup on this base could not be restored: make a full one, without --base";
-            checked
-                .map_err(|error| if error.is_bad_file() && self.base.is_some() { error.with_advice(advice) } else { error })?;
+            checked.map_err(|error| if error.is_bad_file() { error.with_advice(advice) } else { error })?;
         } else if base.is_some() && self.lineage.is_none() {
             self.reporter
                 .note("the chain is not compared with the cluster; if a disk was reverted since the base, make a full backup");
@@ -211,11 +170,8 @@ impl Job {
             }
             // File errors already include advice.
             ErrorKind::Storage => failure,
-            // A resumed backup would meet the same damage.
+            // Another backup would meet the same damage.
             _ if failure.message().contains(kontiki_types::Fault::DAMAGE_ADVICE) => failure,
-            _ if self.target.is_resumable => {
-                failure.with_advice(format!("the finished parts are in {}: the same command resumes from there", self.target.dir))
-            }
             _ => failure.with_advice(format!("no backup was made in {}", self.target.dir)),
         }
     }
@@ -246,11 +202,6 @@ fn check_selection(base: &Stored, manifest: &Manifest) -> Result<(), Error> {
     }
 }
 
-/// Returns whether a failure is permanent, so that resuming the backup would only fail in the same way.
-fn is_permanent(failure: &Error) -> bool {
-    failure.is_bad_file() || matches!(failure.kind(), ErrorKind::Version | ErrorKind::NoNamespace)
-}
-
 pub(super) fn broken_chain(failure: Error) -> Error {
     failure.with_advice(
         "an incremental backup on this base could not be restored: make a full one, without --base \
@@ -263,41 +214,40 @@ fn size_of_page(page: &Page) -> Copied {
     Copied { rows: page.changes.len() as u64, bytes: bytes as u64 }
 }
 
-/// Writes pages of rows into part files until the channel closes. Progress is recorded after each complete part, so an
-/// interruption loses at most one part.
+/// Writes pages of rows into part files until the channel closes.
 fn write(
     destination: &dyn Destination,
     folder: &Location,
-    mut progress: Progress,
+    mut manifest: Manifest,
     part_bytes: u64,
     mut pages: mpsc::Receiver<Page>,
 ) -> Result<Manifest, Error> {
     let mut part: Option<PartWriter> = None;
 
     // In an increment, a pinned namespace begins with a new part, so that later increments can read its changes alone.
-    let pinned = progress.manifest.pinned().into_keys().filter(|_| progress.manifest.base.is_some());
+    let pinned = manifest.pinned().into_keys().filter(|_| manifest.base.is_some());
     let split_keys: Vec<Bytes> = pinned.map(|id| kontiki_types::key::internal(id, b"")).collect();
     while let Some(page) = pages.blocking_recv() {
-        let number = progress.manifest.parts.len() as u32 + 1;
+        let number = manifest.parts.len() as u32 + 1;
         let mut writer = match part.take() {
             Some(writer) => writer,
-            None => PartWriter::create(folder, &progress.manifest.header(number))?,
+            None => PartWriter::create(folder, &manifest.header(number))?,
         };
         for change in &page.changes {
             writer.push(change)?;
         }
 
-        page.deleted.into_iter().for_each(|id| progress.manifest.leave_out(id));
-        page.continues.into_iter().for_each(|(id, after)| progress.continue_pinned(id, after));
+        page.deleted.into_iter().for_each(|id| manifest.leave_out(id));
+        page.continues.into_iter().for_each(|(id, after)| manifest.continue_pinned(id, after));
         let is_boundary = writer.has_entries() && split_keys.contains(&page.next);
         if writer.bytes() < part_bytes && !page.next.is_empty() && !is_boundary {
             part = Some(writer);
             continue;
         }
 
-        progress.done(writer.finish()?, page.next);
-        destination.record(&progress)?;
+        manifest.add_part(writer.finish()?);
+        destination.check()?;
     }
 
-    Ok(progress.manifest)
+    Ok(manifest)
 }

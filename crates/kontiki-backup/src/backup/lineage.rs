@@ -126,11 +126,11 @@ impl Lineage {
 }
 
 /// Checks that a chain, whose newest backup is not committed yet, would restore the rows that the cluster had at its version.
-pub(super) async fn check(client: &Client, chain: Chain, is_resumed: bool, pace: Pace) -> Result<(), Error> {
+pub(super) async fn check(client: &Client, chain: Chain, pace: Pace) -> Result<(), Error> {
     // While versions are ahead of the wall clock they merely count, so two histories can give one version to different values.
     let is_ahead = chain.links().iter().any(|link| is_after(link.manifest.version.ms(), link.manifest.time_ms()));
     let chain = Arc::new(chain);
-    let depth = if is_ahead || is_resumed { Depth::Values } else { Depth::Versions };
+    let depth = if is_ahead { Depth::Values } else { Depth::Versions };
     let scratch = chain.newest().dir.local();
     let mut tally = compare(client, &chain, depth, pace, scratch).await?;
     // An increment raises the versions in a namespace that its base lacks, so only the values can show that such rows differ.

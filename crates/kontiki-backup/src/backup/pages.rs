@@ -50,44 +50,37 @@ impl Age {
     }
 }
 
-/// Streams the pages starting at the key `from`. A namespace that `base` lacks is read in full.
+/// Streams the pages of all namespaces. A namespace that `base` lacks is read in full.
 pub(super) fn pages(
     client: &Client,
     manifest: &Manifest,
     age: Option<Age>,
     base: Option<&Arc<Stored>>,
-    from: Bytes,
     reporter: Reporter,
 ) -> Pages {
     let version = manifest.version;
     let after = manifest.after();
     let is_internal = manifest.has_internal_keys();
-    let from = manifest.internal(from);
     let continued = base.map(|base| base.manifest.namespace_ids()).unwrap_or_default();
     let lowest = *manifest.header(1).versions().start();
     let is_of_all = manifest.only().is_none();
-    let first = key::namespace_of(&from);
     let all = manifest.namespaces();
 
     let pinned = manifest.pinned();
     let following = all.iter().skip(1).map(|next| key::internal(next.id, b"")).chain([Bytes::new()]);
-    let left = all.iter().zip(following).filter(|(namespace, _)| namespace.id >= first);
     let in_base = base.map(|base| base.manifest.pinned()).unwrap_or_default();
     let plan = |(namespace, following): (&Namespace, Bytes)| {
-        let start = if namespace.id == first { from.slice(key::NAMESPACE_PREFIX_BYTES..) } else { Bytes::new() };
-        // An interrupted full copy of a pinned namespace must be resumed as a full copy.
-        let after = in_base.get(&namespace.id).filter(|_| start.is_empty() || manifest.continues_pinned(namespace.id));
-        let compared = base.cloned().zip(after.copied()).map(|(base, after)| {
-            let namespace = namespace.clone();
-            let from = start.clone();
-            let reporter = reporter.clone();
-            Continued { namespace, base, after, from, reporter }
+        let compared = base.cloned().zip(in_base.get(&namespace.id).copied()).map(|(base, after)| Continued {
+            namespace: namespace.clone(),
+            base,
+            after,
+            reporter: reporter.clone(),
         });
-        (client.namespace_of(namespace), start, following, compared)
+        (client.namespace_of(namespace), following, compared)
     };
-    let each: Vec<_> = left.map(plan).collect();
+    let each: Vec<_> = all.iter().zip(following).map(plan).collect();
 
-    let of_one = move |(client, start, following, compared): (Client, Bytes, Bytes, Option<Continued>)| {
+    let of_one = move |(client, following, compared): (Client, Bytes, Option<Continued>)| {
         let id = client.namespace_id();
         let stored = move |user: Bytes| if is_internal { key::internal(id, &user) } else { user };
         let entry = move |entry: Entry| Entry { key: stored(entry.key), version: entry.version.max(lowest), ..entry };
@@ -107,9 +100,9 @@ pub(super) fn pages(
         };
         let after = continued.contains(&id).then_some(after);
         let read = match (pinned.get(&id), compared) {
-            (Some(revision), Some(compared)) => compared.changes(of_pinned(client, start, *revision)),
-            (Some(revision), None) => of_pinned(client, start, *revision),
-            (None, _) => outlasting_pauses(start, Box::new(move |from| of_namespace(client.clone(), from, after, version, age))),
+            (Some(revision), Some(compared)) => compared.changes(of_pinned(client, *revision)),
+            (Some(revision), None) => of_pinned(client, *revision),
+            (None, _) => outlasting_pauses(Box::new(move |from| of_namespace(client.clone(), from, after, version, age))),
         };
         read.scan(false, until_error).map(page)
     };
@@ -142,8 +135,8 @@ async fn unless_replaced(client: Client, vanished: Option<Namespace>, page: Page
 }
 
 /// Streams the key-value pairs of a pinned (etcd-compatible) namespace at `revision`. Keys have no namespace prefix.
-fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
-    let first = Range { range: KeyRange::new(from, ""), ..Range::first_page(revision) };
+fn of_pinned(client: Client, revision: Revision) -> Pages {
+    let first = Range { range: KeyRange::new("", ""), ..Range::first_page(revision) };
     let read = async |(client, asked): (Client, Option<Range>)| {
         let Some(mut asked) = asked else { return Ok(None) };
         let answer = loop {
@@ -178,8 +171,8 @@ fn of_pinned(client: Client, from: Bytes, revision: Revision) -> Pages {
 
 /// Streams the pages that `open` returns from a key on, and opens them again if they fail after the consumer has paused, as it
 /// does during an outage of the backup's store.
-fn outlasting_pauses(from: Bytes, open: Box<dyn Fn(Bytes) -> Pages + Send>) -> Pages {
-    let state = (open(from.clone()), open, from, Instant::now(), false);
+fn outlasting_pauses(open: Box<dyn Fn(Bytes) -> Pages + Send>) -> Pages {
+    let state = (open(Bytes::new()), open, Bytes::new(), Instant::now(), false);
     let pages = stream::try_unfold(state, |(mut pages, open, from, left_at, had_paused)| async move {
         let mut has_paused = had_paused || left_at.elapsed() >= UNATTENDED;
         let mut page = pages.try_next().await;

@@ -38,8 +38,6 @@ pub(super) struct Continued {
     pub base: Arc<Stored>,
     /// The revision at which the base has read the namespace.
     pub after: Revision,
-    /// The key at which an interrupted backup resumes, or the empty key.
-    pub from: Bytes,
     pub reporter: Reporter,
 }
 
@@ -50,15 +48,14 @@ impl Continued {
     }
 
     async fn open(self, all: Pages) -> Result<Pages, Error> {
-        let Self { namespace: Namespace { id, name, .. }, base, after, from, reporter } = self;
-        let is_resumed = !from.is_empty();
+        let Self { namespace: Namespace { id, name, .. }, base, after, reporter } = self;
         let in_full = format!("this incremental backup holds all keys of the namespace {name}");
-        let mut older = Rows::read(move |feed| feed.send(pinned::rows(&pinned::links(base, id)?, id, &from)?));
+        let mut older = Rows::read(move |feed| feed.send(pinned::rows(&pinned::links(base, id)?, id)?));
         let old = match older.next().await {
             // Every row is a change, so the backup needs no newer format.
             Ok(None) => return Ok(all),
             Ok(Some((_, row))) => Some(row),
-            Err(error) if is_resumed || (error.is_bad_file() && error.message().contains(" is damaged: ")) => {
+            Err(error) if error.is_bad_file() && error.message().contains(" is damaged: ") => {
                 return Err(unreadable(error));
             }
             Err(error) => {

@@ -1,8 +1,7 @@
-//! The manifest of a complete backup, and the progress file of an incomplete one. Both are JSON, followed by a line with
-//! the CRC-32 of all preceding lines.
+//! The manifest of a complete backup. It is JSON, followed by a line with the CRC-32 of all preceding lines.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use kontiki_types::access::{Fingerprint, Mode, Rules, Users};
@@ -16,9 +15,9 @@ use super::part::{Header, Part};
 use super::row::Pinned;
 use super::settings::SavedSettings;
 use super::tenancy::{SavedLogins, SavedNamespace, SavedRules};
-use super::{MANIFEST, PROGRESS, WRITER};
+use super::{MANIFEST, PARTS, WRITER};
 use crate::error::{bad_file, internal};
-use crate::store::{Location, local};
+use crate::store::Location;
 
 /// The default cluster name.
 const DEFAULT_NAME: &str = "kontiki";
@@ -276,6 +275,22 @@ impl Manifest {
         (sum(|part| part.rows), sum(|part| part.removed), sum(|part| part.bytes))
     }
 
+    /// Lists a part file that is durable.
+    pub(crate) fn add_part(&mut self, part: Part) {
+        if part.timed > 0 {
+            self.format = self.format.max(FORMAT_WITH_TTLS);
+        }
+        self.parts.push(part);
+    }
+
+    /// Records that the backup holds only the changes of a pinned namespace since the revision `after`.
+    pub(crate) fn continue_pinned(&mut self, id: NamespaceId, after: i64) {
+        self.format = self.format.max(FORMAT_WITH_PINNED_CHANGES);
+        if let Some(saved) = self.namespaces.iter_mut().flatten().find(|saved| saved.id == id.0) {
+            saved.after_revision = Some(after);
+        }
+    }
+
     /// Whether a directory holds a complete backup.
     pub(crate) fn is_in(dir: &Location) -> Result<bool, Error> {
         dir.join(MANIFEST).exists()
@@ -285,10 +300,7 @@ impl Manifest {
     pub(crate) fn load(dir: &Location) -> Result<(Self, u32), Error> {
         match load::<Self>(&dir.join(MANIFEST))? {
             Some(found) => Ok(found),
-            None if dir.join(PROGRESS).exists()? => Err(bad_file(format!(
-                "the backup in {dir} was interrupted and is not complete; run the `kontiki backup --to` command again to resume it"
-            ))),
-            None if dir.join(WRITER).exists()? => {
+            None if dir.join(WRITER).exists()? || (dir.local().is_some() && dir.join(PARTS).exists()?) => {
                 Err(bad_file(format!("the backup in {dir} is not complete: it is still being written, or was interrupted")))
             }
             None => Err(bad_file(format!("{dir} is not a backup: it has no {MANIFEST}"))),
@@ -327,67 +339,6 @@ pub(crate) fn create_once(file: &Location, bytes: &[u8]) -> Result<bool, Error> 
         return Ok(found == bytes);
     }
     created
-}
-
-/// The progress of an incomplete backup.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Progress {
-    format: u32,
-    /// The manifest so far, which lists the part files that are finished.
-    pub manifest: Manifest,
-    /// A list of at most one key, stored in hex: the key to resume at, which follows the last key of the finished part files. The
-    /// list is empty once all parts are finished.
-    #[serde(with = "as_hex")]
-    next: Vec<Bytes>,
-}
-
-impl Progress {
-    /// Returns the progress of a backup that has no parts yet.
-    pub(crate) fn start(manifest: Manifest) -> Self {
-        Self { format: manifest.format, manifest, next: vec![Bytes::new()] }
-    }
-
-    /// Returns the key to resume at (empty for the beginning), or `None` if all parts are finished.
-    pub(crate) fn next(&self) -> Option<Bytes> {
-        self.next.first().cloned()
-    }
-
-    /// Records that a part file is durable, and that the backup continues at the key `next`. An empty `next` marks the last part.
-    pub(crate) fn done(&mut self, part: Part, next: Bytes) {
-        if part.timed > 0 {
-            let format = self.format.max(FORMAT_WITH_TTLS);
-            self.format = format;
-            self.manifest.format = format;
-        }
-        self.manifest.parts.push(part);
-        self.next = if next.is_empty() { Vec::new() } else { vec![next] };
-    }
-
-    /// Records that the backup holds only the changes of a pinned namespace since the revision `after`.
-    pub(crate) fn continue_pinned(&mut self, id: NamespaceId, after: i64) {
-        let format = self.format.max(FORMAT_WITH_PINNED_CHANGES);
-        self.format = format;
-        self.manifest.format = format;
-        if let Some(saved) = self.manifest.namespaces.iter_mut().flatten().find(|saved| saved.id == id.0) {
-            saved.after_revision = Some(after);
-        }
-    }
-
-    /// Reads the progress of a directory; `None` if there is none.
-    pub(crate) fn load(dir: &Path) -> Result<Option<Self>, Error> {
-        Ok(load(&Location::directory(dir.join(PROGRESS)))?.map(|(progress, _)| progress))
-    }
-
-    /// Writes the progress file, replacing the previous one.
-    pub(crate) fn save(&self, dir: &Path) -> Result<(), Error> {
-        local::replace(&dir.join(PROGRESS), &seal(self)?)
-    }
-
-    /// Removes the progress file. Call this once the manifest exists.
-    pub(crate) fn remove(dir: &Path) -> Result<(), Error> {
-        Location::directory(dir.join(PROGRESS)).remove()
-    }
 }
 
 /// Serializes a document and appends its checksum.

@@ -33,18 +33,14 @@ pub(crate) fn links(newest: Arc<Stored>, id: NamespaceId) -> Result<Vec<Arc<Stor
     Ok(links)
 }
 
-/// Iterates in key order over the rows that `links` restore for the namespace, starting at the user key `from`.
-pub(crate) fn rows<'a>(
-    links: &'a [Arc<Stored>],
-    id: NamespaceId,
-    from: &[u8],
-) -> Result<impl Iterator<Item = Found> + use<'a>, Error> {
-    let mut sources: Vec<Source<'a>> = Vec::new();
+/// Iterates in key order over the rows that `links` restore for the namespace.
+pub(crate) fn rows(links: &[Arc<Stored>], id: NamespaceId) -> Result<impl Iterator<Item = Found>, Error> {
+    let mut sources: Vec<Source<'_>> = Vec::new();
     for backup in links {
-        let start = key::internal(id, from);
+        let start = key::internal(id, b"");
         let is_increment = backup.manifest.continues_pinned(id);
         // The changes of a pinned namespace begin with a new part. A full copy may begin inside the part before.
-        let skipped = parts_before(backup, &key::internal(id, b""))?.saturating_sub(usize::from(!is_increment));
+        let skipped = parts_before(backup, &start)?.saturating_sub(usize::from(!is_increment));
         let entries = backup.entries_after(skipped, if is_increment { SMALL_RANGE_BYTES } else { RANGE_BYTES });
         let entries = entries.skip_while(move |entry| entry.as_ref().is_ok_and(|entry| entry.key < start));
         sources.push(Box::new(

@@ -9,13 +9,12 @@ use kontiki_types::access::Fingerprint;
 use kontiki_types::{ClusterId, Error, ErrorKind, NodeId, Version};
 
 use super::chain::{Chain, Stored};
-use super::manifest::{Manifest, Progress};
-use super::part::{Entry, Part, PartWriter};
+use super::manifest::Manifest;
+use super::part::{Entry, PartWriter};
 use super::{PARTS, merge};
-use crate::report::Reporter;
 use crate::store::Location;
 use crate::target::Destination as _;
-use crate::target::resumable::Resumable;
+use crate::target::locked::Locked;
 
 const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
 
@@ -32,13 +31,13 @@ fn made(dir: &Path, version: u64, base: Option<&Stored>, parts: &[&[Entry]]) -> 
     std::fs::create_dir_all(dir.join(PARTS)).expect("made");
     let dir = &Location::from(dir);
     let base = base.map(|base| base.as_base_of(dir).expect("a base"));
-    let mut progress = Progress::start(Manifest::new(CLUSTER, Version(version), base, vec![Bytes::from_static(b"m")]));
+    let mut manifest = Manifest::new(CLUSTER, Version(version), base, vec![Bytes::from_static(b"m")]);
     for (number, entries) in (1..).zip(parts) {
-        let mut writer = PartWriter::create(&dir.join(PARTS), &progress.manifest.header(number)).expect("begins");
+        let mut writer = PartWriter::create(&dir.join(PARTS), &manifest.header(number)).expect("begins");
         entries.iter().for_each(|entry| writer.push(entry).expect("pushes"));
-        progress.done(writer.finish().expect("ends"), Bytes::new());
+        manifest.add_part(writer.finish().expect("ends"));
     }
-    progress.manifest.save(dir).expect("saves");
+    manifest.save(dir).expect("saves");
     Stored::open(dir).expect("opens")
 }
 
@@ -178,7 +177,7 @@ fn accounts_and_roles_raise_the_format_and_keep_their_text() {
 fn what_is_no_backup_or_newer_is_named() {
     let folder = tempfile::tempdir().expect("a folder");
     assert!(open(folder.path()).expect_err("empty").message().contains("is not a backup"));
-    Progress::start(Manifest::new(CLUSTER, Version(1), None, vec![])).save(folder.path()).expect("saves");
+    std::fs::create_dir(folder.path().join(PARTS)).expect("made");
     assert!(open(folder.path()).expect_err("begun").message().contains("was interrupted"));
     let json = "{ \"format\": 10, \"what\": \"of later\" }\n";
     let sealed = format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()));
@@ -197,9 +196,6 @@ fn a_backup_keeps_the_name_of_its_cluster_and_older_programs_read_those_without_
         assert_eq!(text.contains("cluster_name"), format == 2, "{text}");
         let (found, _) = Manifest::load(&folder.path().into()).expect("loads");
         assert_eq!(found.cluster_name(), if name.is_empty() { "kontiki" } else { name });
-        let progress = Progress::start(manifest);
-        progress.save(folder.path()).expect("saves");
-        assert_eq!(Progress::load(folder.path()).expect("loads"), Some(progress));
     }
 }
 
@@ -211,26 +207,6 @@ fn entries_out_of_order_or_out_of_their_versions_are_damage() {
     assert!(rows(&at("order"), &[]).expect_err("not in order").message().contains("not in key order"));
     made(&at("late"), 9, None, &[&[put("a", "1", 10)]]);
     assert!(rows(&at("late"), &[]).expect_err("newer than the backup").message().contains("is malformed"));
-}
-
-#[test]
-fn progress_goes_on_where_it_was() {
-    let folder = tempfile::tempdir().expect("a folder");
-    assert_eq!(Progress::load(folder.path()).expect("none"), None);
-    let mut progress = Progress::start(Manifest::new(CLUSTER, Version(5), None, vec![]));
-    progress.save(folder.path()).expect("saves");
-    assert_eq!(Progress::load(folder.path()).expect("there").expect("some").next(), Some(Bytes::new()));
-    progress.done(
-        Part { file: "000001".into(), bytes: 1, rows: 1, timed: 0, removed: 0, crc32: 7 },
-        Bytes::from_static(b"\x00k\xff"),
-    );
-    progress.save(folder.path()).expect("saves");
-    let found = Progress::load(folder.path()).expect("there").expect("some");
-    assert_eq!((found.next(), &found), (Some(Bytes::from_static(b"\x00k\xff")), &progress));
-    progress.done(Part { file: "000002".into(), bytes: 1, rows: 1, timed: 0, removed: 0, crc32: 7 }, Bytes::new());
-    assert_eq!(progress.next(), None, "all is done: nothing is read twice");
-    Progress::remove(folder.path()).expect("removed");
-    Progress::remove(folder.path()).expect("twice does no harm");
 }
 
 #[test]
@@ -328,16 +304,15 @@ fn a_base_that_was_recorded_by_the_name_of_a_symbolic_link_is_found() {
 fn a_target_is_locked_and_loses_only_the_files_of_its_backup() {
     let folder = tempfile::tempdir().expect("a folder");
     let dir = folder.path().join("new");
-    drop(Resumable::claim(&dir, Reporter::default()).expect("new"));
+    drop(Locked::claim(&dir).expect("new"));
     assert!(!dir.exists(), "nothing was written");
-    let target = Resumable::claim(&dir, Reporter::default()).expect("new");
-    assert!(Resumable::claim(&dir, Reporter::default()).expect_err("in use").message().contains("another backup is writing"));
-    target.begin(Manifest::new(CLUSTER, Version(5), None, vec![])).expect("begins");
+    let target = Locked::claim(&dir).expect("new");
+    assert!(Locked::claim(&dir).expect_err("in use").message().contains("another backup is writing"));
+    target.begin().expect("begins");
     for name in ["parts/000001", "parts/000002.new", "parts/notes", "PROGRESS"] {
         std::fs::write(dir.join(name), "x").expect("written");
     }
-    assert_eq!(target.progress().expect("damaged progress is none"), None);
-    target.clear().expect("cleared");
+    drop(target);
     let left = |dir: PathBuf| std::fs::read_dir(dir).expect("listed").map(|entry| entry.expect("an entry").file_name());
     assert_eq!(left(dir.clone()).chain(left(dir.join(PARTS))).collect::<Vec<_>>(), ["parts", "notes"]);
 }

@@ -164,13 +164,6 @@ fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     to.parent().map_or(Ok(()), sync_folder)
 }
 
-/// Replaces a small file atomically and durably.
-pub(crate) fn replace(path: &Path, text: &str) -> Result<(), Error> {
-    let beside = path.with_extension("new");
-    write_durably(&beside, text.as_bytes())?;
-    rename(&beside, path)
-}
-
 /// Syncs a folder. Does nothing on file systems that cannot do that, such as some network and non-native ones.
 fn sync(folder: &Path) -> io::Result<()> {
     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };

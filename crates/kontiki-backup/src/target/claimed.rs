@@ -1,8 +1,8 @@
 //! A location that one run reserves by creating the file `WRITER`, and the removal of such backups. Backups to S3 and scheduled
 //! backups are reserved in this way, because they cannot rely on file locks.
 //!
-//! A run never takes over the location of another, because the other may only be paused, and could overwrite a part later. Such
-//! backups therefore do not resume. A run that fails removes its own files.
+//! A run never takes over the location of another, because the other may only be paused, and could overwrite a part later.
+//! A run that fails removes its own files.
 //!
 //! A schedule does remove what a killed run has left, although that run may likewise only be paused. The writer and the remover
 //! each make their change before they check for the other's, so at least one of them notices the other:
@@ -22,7 +22,7 @@ use kontiki_types::Error;
 
 use super::Destination;
 use crate::error::{bad_file, failed};
-use crate::format::manifest::{Manifest, Progress, complete_already, create_once};
+use crate::format::manifest::{Manifest, complete_already, create_once};
 use crate::format::{MANIFEST, PARTS, WRITER, part};
 use crate::report::Reporter;
 use crate::store::{Location, local};
@@ -77,10 +77,6 @@ impl Claimed {
         Ok(self.dir.join(WRITER).read()?.is_some_and(|found| found == self.token))
     }
 
-    fn check(&self) -> Result<(), Error> {
-        if self.is_own()? { Ok(()) } else { Err(self.lost()) }
-    }
-
     fn lost(&self) -> Error {
         bad_file(format!("the unfinished backup in {}, or its base, was removed while it was being written", self.dir))
     }
@@ -110,17 +106,13 @@ fn taken(dir: &Location, name: &str) -> Result<Error, Error> {
 }
 
 impl Destination for Claimed {
-    fn progress(&self) -> Result<Option<Progress>, Error> {
-        Ok(None)
+    fn begin(&self) -> Result<(), Error> {
+        self.check()?;
+        remove_parts(&self.dir)
     }
 
-    fn begin(&self, manifest: Manifest) -> Result<Progress, Error> {
-        self.clear()?;
-        Ok(Progress::start(manifest))
-    }
-
-    fn record(&self, _progress: &Progress) -> Result<(), Error> {
-        self.check()
+    fn check(&self) -> Result<(), Error> {
+        if self.is_own()? { Ok(()) } else { Err(self.lost()) }
     }
 
     fn commit(&self, manifest: &Manifest, base: Option<&Location>) -> Result<(), Error> {
@@ -144,11 +136,6 @@ impl Destination for Claimed {
             self.may_be_complete.store(false, SeqCst);
         }
         Err(self.lost())
-    }
-
-    fn clear(&self) -> Result<(), Error> {
-        self.check()?;
-        remove_parts(&self.dir)
     }
 }
 

@@ -112,7 +112,7 @@ async fn each_increment_of_a_seeded_history_holds_exactly_its_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_increment_follows_an_import_and_resumes_among_many_removals() {
+async fn an_increment_follows_an_import_with_many_removals() {
     let (folder, node) = node().await;
     let root = Location::from(folder.path().join("saved"));
     let own = node.client().pin_namespace("etcd").await.expect("pinned");
@@ -126,18 +126,11 @@ async fn an_increment_follows_an_import_and_resumes_among_many_removals() {
     // The revision stays the same.
     change(&own, copy([0, 199, 200].map(pair).into())).await;
 
-    // Once the backup runs, a folder takes the name of its second part.
-    let obstacle = root.path.join("1/parts/000002");
-    let increment = || link(&own, &root, 1).namespace("etcd").part_bytes(1);
-    let path = obstacle.clone();
-    increment().on_progress(move |_| std::fs::create_dir_all(&path).expect("made")).run().await.expect_err("interrupted");
-    std::fs::remove_dir(obstacle).expect("removed");
-
-    let (made, notes) = noted(increment()).await;
+    let made = link(&own, &root, 1).namespace("etcd").part_bytes(1).run().await.expect("made");
     let manifest = std::fs::read_to_string(root.path.join("1/MANIFEST")).expect("read");
     assert!(manifest.contains(r#""format": 8"#), "older programs must refuse it: {manifest}");
-    assert!(notes.contains("after 1 parts"), "{notes}");
-    assert_eq!((made.rows, made.removed, made.parts), (1, 198, 3));
+    assert_eq!((made.rows, made.removed), (1, 198));
+    assert!(made.parts >= 3, "the removals fill several pages");
     assert!(saved(made.location, &own).await == served(&own).await);
     node.stop().await;
 }

@@ -11,7 +11,7 @@ use crate::values::{amounts, times};
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     after_help = "\
-Run the same command again to resume an interrupted backup in a local directory. A directory is a complete backup once it holds the file MANIFEST. \
+After a failure or an interruption, the same command starts over. A directory is a complete backup once it holds the file MANIFEST. \
 Keep the base of an incremental backup: restoring needs it. Keys attached to a lease are left out; a key with a TTL keeps the \
 time that it had left."
 )]

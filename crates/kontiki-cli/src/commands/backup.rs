@@ -29,7 +29,7 @@ pub fn shown_in(bar: &ProgressBar) -> impl Fn(Copied) + Send + Sync + use<> {
     }
 }
 
-/// Makes a backup of one namespace or of all, or completes one that was interrupted.
+/// Makes a backup of one namespace or of all.
 pub async fn run(client: &Client, only: Option<&str>, output: Output, asked: BackupTo) -> Result<(), Stop> {
     let bar = bar(None);
     let mut backup = Backup::new(client, asked.to).on_note(note).on_progress(shown_in(&bar));
