@@ -41,7 +41,7 @@ check: ## Check format, lints, types, API documentation and layers; changes no f
 	@scripts/setup test
 	scripts/version --check
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --locked --workspace --all-targets $(PEERS) -- -D warnings
+	$(CARGO) clippy --locked --workspace --all-targets $(PEERS) --features kontiki-replay/targets -- -D warnings
 	scripts/python check & code=0; \
 	    RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items || code=$$?; \
 	    wait $$! && exit $$code

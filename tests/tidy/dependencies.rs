@@ -63,6 +63,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kontiki-checker", &[]),
     ("kontiki-examples", &["kontiki"]),
     ("kontiki-launcher", &[]),
+    ("kontiki-replay", &["kontiki-proto", "kontiki-storage", "kontiki-types"]),
     ("kontiki-tidy", &[]),
     (
         "kontiki-testing",
@@ -127,12 +128,12 @@ const ONLY: &[(&str, &[&str], &str)] = &[
     ("redb", &["kontiki-bench"], "only a benchmark compares with other stores"),
     ("rusqlite", &["kontiki-bench"], "only a benchmark compares with other stores"),
     ("bincode", &["kontiki-types"], "one encoding of what is persisted or sent"),
-    ("rustls*", &["kontiki-tls"], "one home for cryptography"),
+    ("rustls*", &["kontiki-tls", "kontiki-replay"], "one home for cryptography"),
     ("tokio-rustls", &["kontiki-tls"], "one home for cryptography"),
-    ("aws-lc*", &["kontiki-tls"], "one home for cryptography"),
+    ("aws-lc*", &["kontiki-tls", "kontiki-replay"], "one home for cryptography"),
     ("graviola", &["kontiki-tls"], "one home for cryptography"),
     ("rcgen", &["kontiki-tls"], "one home for cryptography"),
-    ("x509*", &["kontiki-tls"], "one home for cryptography"),
+    ("x509*", &["kontiki-tls", "kontiki-replay"], "one home for cryptography"),
     ("object_store", &["kontiki-backup"], "only backups talk to S3"),
     ("reqwest", &["kontiki-backup"], "only backups talk to S3"),
     ("turmoil", &["kontiki-testing"], "production code does not know that it is simulated"),
@@ -367,7 +368,9 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
         let is_engine = [("kontiki-storage", "rocksdb"), ("kontiki-bench", "peers")].contains(&(&manifest.name, feature))
             && contents.iter().all(|one| one.starts_with("dep:"));
         let is_uuid = feature == "uuid" && UUID.iter().any(|(name, enabled)| *name == manifest.name && contents == enabled);
+        let is_of_fuzzing = manifest.name == "kontiki-replay";
         if !is_s3
+            && !is_of_fuzzing
             && !is_uuid
             && !is_engine
             && !PROVIDER.iter().any(is_this)

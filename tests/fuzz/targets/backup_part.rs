@@ -1,6 +1,7 @@
 //! Reads a part of a backup whose blocks have been given correct checksums. The entries that it yields must survive being written
 //! and read again.
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
+#![allow(warnings, clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses a part of the included files")]
 
 #[path = "../../../crates/kontiki-backup/src"]
 mod backup {

@@ -1,5 +1,6 @@
 //! Parses a text as each request of etcd's API. Whatever is accepted must be a message that the services can decode.
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
+#![allow(warnings, clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses a part of the included files")]
 
 #[path = "../../../crates/kontiki-etcd/src/http/lenient.rs"]
 mod lenient;

@@ -1,6 +1,6 @@
 //! Salvages and recovers a Raft log of one segment, whose header and frames have been given correct checksums. A log that opens
 //! must open again with the same contents.
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
 use std::sync::Arc;
 

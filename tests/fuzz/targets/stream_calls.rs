@@ -1,6 +1,7 @@
 //! Splits the body of a multiplexed stream into calls. Where the frames end must not matter, the calls must be those that the
 //! protobuf decoder finds, and no memory may stay reserved.
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
+#![allow(warnings, clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses a part of the included files")]
 
 #[path = "../../../crates/kontiki-server/src/services/metered/calls.rs"]
 mod calls;

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The manifest gets correct checksums. So does the start of the table, up to the first bytes that do not have the form of a block.
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
+#![allow(warnings, clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses a part of the included files")]
 
 #[path = "../../../crates/kontiki-cli/src/commands/recover/tables"]
 mod tables {
@@ -45,11 +46,16 @@ fn resealed_manifest(input: &[u8]) -> Vec<u8> {
     while let Some((head, after)) = rest.split_first_chunk_mut::<6>() {
         let length = 1 + usize::from(u16::from_le_bytes([head[4], head[5]]));
         let Some((fragment, after)) = after.split_at_mut_checked(length) else { break };
-        let masked = crc32c::crc32c(fragment).rotate_right(15).wrapping_add(0xa282_ead8);
+        let masked = crc32c(fragment).rotate_right(15).wrapping_add(0xa282_ead8);
         head[..4].copy_from_slice(&masked.to_le_bytes());
         rest = after;
     }
     manifest
+}
+
+fn crc32c(bytes: &[u8]) -> u32 {
+    let bit = |crc: u32, _| if crc & 1 == 1 { (crc >> 1) ^ 0x82f6_3b78 } else { crc >> 1 };
+    !bytes.iter().fold(u32::MAX, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), bit))
 }
 
 /// Gives the leading blocks the salt of the first.

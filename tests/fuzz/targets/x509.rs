@@ -1,6 +1,7 @@
 //! Parses a chain of certificates, the leaf first, and validates it as a path. Signatures are not checked, so that mutations reach
 //! the rules behind them.
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
+#![allow(warnings, clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses a part of the included files")]
 
 #[path = "../../../crates/kontiki-tls/src/names.rs"]
 mod names;
