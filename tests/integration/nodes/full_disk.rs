@@ -28,7 +28,7 @@ async fn a_disk_that_fills_during_a_snapshot_costs_the_snapshot_and_not_the_node
     let bulk = Bulk::put(&load.client, DATA_MIB).await;
     let mut small = Server::joining(cluster.folder(), 4, &cluster.addrs()).with("--dead-after", "2s");
     small.set("--data", &disk.path().join("node-4").to_string_lossy());
-    cluster.add_unfilled(small.with("--disk-reserve", "256MiB")).await;
+    cluster.add_unfilled(small).await;
 
     // The node is about to receive the replicas of node 3, and has room for only part of them.
     let (total, free) = disk.mib();

@@ -161,7 +161,7 @@ server_settings! {
     /// Maximum bytes per second of snapshots sent to other nodes; a quarter of it while clients write [default: 64MiB, or four times the rate of writes if that is more]
     #[arg(long, env = "KONTIKI_SNAPSHOT_RATE", hide_env_values = true, value_name = "BYTES")]
     pub snapshot_rate: Option<String> => SettingValue or "snapshot-rate",
-    /// With less free disk space, the node receives no snapshots. If set, it also caps the reserve below which writes are refused [default: 256MiB, or a quarter of the volume if that is less]
+    /// With less free disk space, writes that add data are refused [default: 128MiB plus the size of the data, but at most 2GiB or a quarter of the volume]
     #[arg(long, env = "KONTIKI_DISK_RESERVE", hide_env_values = true, value_name = "BYTES")]
     pub disk_reserve: Option<String> => SettingValue or "disk-reserve",
     /// Memory budget, at least 128MiB: the sizes of caches, memtables and buffers derive from it [default: half of the cgroup's limit, or of the machine's memory]

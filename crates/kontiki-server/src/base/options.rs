@@ -235,7 +235,6 @@ impl NodeOptions {
     pub(crate) fn given_snapshots(&self) -> SnapshotOptions {
         SnapshotOptions {
             bytes_per_second: self.snapshot_rate.unwrap_or(self.snapshots.bytes_per_second),
-            disk_reserve_bytes: self.disk_reserve.unwrap_or(self.snapshots.disk_reserve_bytes),
             ..self.snapshots.clone()
         }
     }

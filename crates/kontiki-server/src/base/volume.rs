@@ -39,9 +39,7 @@ pub(crate) fn fit(options: &NodeOptions, bytes: u64) -> Fitted {
         }
     });
     let mut snapshots = options.given_snapshots();
-    if options.disk_reserve.is_none() {
-        snapshots.disk_reserve_bytes = snapshots.disk_reserve_bytes.min(share(4));
-    }
+    snapshots.disk_reserve_bytes = snapshots.disk_reserve_bytes.min(share(4));
 
     Fitted { log, log_retention, snapshots, memtable_bytes_max: usize::try_from(share(64)).unwrap_or(usize::MAX) }
 }

@@ -308,8 +308,8 @@ impl NodeBuilder {
         self
     }
 
-    /// With less free disk space than this, the node receives no snapshots. If set, it also caps the reserve below which writes are
-    /// refused. Default: 256 MiB, or a quarter of the volume if that is less.
+    /// With less free disk space than this, the disk counts as full, and writes that add data are refused. Default: 128 MiB plus the
+    /// size of the data, but at most 2 GiB or a quarter of the volume.
     pub fn disk_reserve(mut self, bytes: u64) -> Self {
         self.options.disk_reserve = Some(bytes);
         self
@@ -435,21 +435,17 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     /// Returns, for each setting, whether it keeps its default value on a small volume.
-    fn kept(builder: &NodeBuilder) -> [bool; 3] {
+    fn kept(builder: &NodeBuilder) -> [bool; 2] {
         let fitted = volume::fit(builder.options(), 512 * MIB);
-        [
-            fitted.log.segment_bytes == LogOptions::default().segment_bytes,
-            fitted.log_retention == LogRetention::default(),
-            fitted.snapshots.disk_reserve_bytes == 256 * MIB,
-        ]
+        [fitted.log.segment_bytes == LogOptions::default().segment_bytes, fitted.log_retention == LogRetention::default()]
     }
 
     #[test]
     fn a_setting_that_equals_its_default_is_still_set() {
         let unset = Node::builder("data");
-        assert_eq!(kept(&unset), [false; 3]);
+        assert_eq!(kept(&unset), [false; 2]);
 
-        let set = unset.log(LogOptions::default()).log_retention(LogRetention::default()).disk_reserve(256 * MIB);
-        assert_eq!(kept(&set), [true; 3]);
+        let set = unset.log(LogOptions::default()).log_retention(LogRetention::default());
+        assert_eq!(kept(&set), [true; 2]);
     }
 }

@@ -23,14 +23,13 @@ const POLL_MS_MAX: u64 = 1000;
 const REMEDY: &str = "enlarge the disk, or delete keys; deleted and overwritten values stay for the retention, so to drop them now, \
                       restart the nodes with `--retention 10s`, or run `etcdctl compact REVISION` for etcd's keys";
 
-/// Measures the disk until the node stops. If the operator has set a reserve, writes need no more than that.
+/// Measures the disk until the node stops. Unless the operator has set the reserve, it grows with the data.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: Option<u64>) {
-    let reserve_max = set_reserve.unwrap_or(u64::MAX);
     loop {
         let dir = dir.clone();
         let sizes = move || dir.root().and_then(|disk| Ok(disk.total_bytes()?.zip(disk.free_bytes()?)));
         let pause_ms = match this.disk.blocking(sizes).await {
-            Ok(Ok(Some((all @ 1.., free)))) => note(&this, all, free, reserve_max) / BYTES_PER_MS_MAX,
+            Ok(Ok(Some((all @ 1.., free)))) => note(&this, all, free, set_reserve) / BYTES_PER_MS_MAX,
             // This file system has no size.
             Ok(Ok(_)) => return,
             // After an error, the previous measurement stays.
@@ -41,7 +40,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: Opti
 }
 
 /// Records a measurement, and returns the bytes that may be written until the next one.
-fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
+fn note(this: &ThisNode, all: u64, free: u64, set_reserve: Option<u64>) -> u64 {
     {
         let mut capacity = this.meters.capacity.lock();
         capacity.disk_bytes = Some(all);
@@ -50,7 +49,7 @@ fn note(this: &ThisNode, all: u64, free: u64, reserve_max: u64) -> u64 {
 
     let node = this.node;
     let stats = this.replicas.groups().map(|groups| groups.engine_stats()).unwrap_or_default();
-    let reserve = reserve_bytes(all, stats.data_bytes).min(reserve_max);
+    let reserve = set_reserve.map_or_else(|| reserve_bytes(all, stats.data_bytes), |reserve| reserve.min(all));
     let left = free.saturating_sub(stats.unflushed_bytes);
 
     // A full node needs some more room to recover, or its leaderships would move back and forth.
