@@ -12,7 +12,7 @@ use std::collections::HashMap;
 
 use crate::sources::{Source, code, only_in_tests};
 
-/// For each crate, its folders from the highest layer to the lowest. `kontiki-types` has no row, because its released module
+/// For each crate, its folders from the highest layer to the lowest. `kontiki-types` has no row, because its module
 /// `limits` holds both the limits that other modules use and the checks of those modules' types.
 const FOLDERS: &[(&str, &[&str])] = &[
     (

@@ -114,12 +114,6 @@ impl NodeId {
         let half = most / 2;
         most - half + u64::try_from((u128::from(half) * u128::from(part)) >> 32).unwrap_or(half)
     }
-
-    /// The old name of [`NodeId::staggered`].
-    #[deprecated(since = "0.1.0", note = "use `staggered`")]
-    pub fn apart(self, most: u64) -> u64 {
-        self.staggered(most)
-    }
 }
 
 #[cfg(test)]

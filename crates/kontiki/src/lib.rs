@@ -65,16 +65,12 @@ pub use kontiki_client::{
     Io, Issued, Key, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem, ReplicaCheck, ScanOptions, ScanStream, Secret,
     Seen, StopCheck, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch, copied,
 };
-#[doc(hidden)]
-pub use kontiki_client::{Delivery, Endpoint, Join, Joined};
 pub use kontiki_client::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_server::{
     AdmissionOptions, EtcdOptions, HistoryOptions, LogOptions, LogRetention, Node, NodeBuilder, RaftOptions, RocksOptions, env,
     offline,
 };
 pub use kontiki_types::check::{CheckedSpan, Finding};
-#[doc(hidden)]
-pub use kontiki_types::command::Route;
 pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
 pub use kontiki_types::lease::Ttl;
 pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};

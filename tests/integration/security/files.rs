@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use kontiki::{Certificates, ClientOptions, Endpoint as _, Pem, Secret, TcpDial};
+use kontiki::{Certificates, ClientOptions, Pem, Secret, TcpDial};
+use kontiki_client::Endpoint as _;
 use kontiki_client::Remote;
 use kontiki_tests::load::{self, Load};
 use kontiki_tests::ports::free_addr;

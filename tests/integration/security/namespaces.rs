@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki::access::Right;
-use kontiki::{
-    CallError, Endpoint as _, ErrorKind, NamespaceChange, NamespaceId, QuotaChange, Reject, Route, ScanOptions, WatchOptions, key,
-};
+use kontiki::{CallError, ErrorKind, NamespaceChange, NamespaceId, QuotaChange, Reject, ScanOptions, WatchOptions, key};
+use kontiki_client::Endpoint as _;
 use kontiki_proto::v1::{self, kv_client::KvClient};
 use kontiki_tests::processes::DEADLINE;
+use kontiki_types::command::Route;
 use kontiki_types::{Read, ReadLevel};
 
 use super::{Closed, channel, remote, until, with_token};

@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki::access::{AccessChange, Mode, Right};
 use kontiki::{
-    CallError, Client, Endpoint as _, ErrorKind, NamespaceId, Node, NodeId, PartitionId, ReadLevel, ScanOptions, Token,
-    UserToken, Version, key,
+    CallError, Client, ErrorKind, NamespaceId, Node, NodeId, PartitionId, ReadLevel, ScanOptions, Token, UserToken, Version, key,
 };
+use kontiki_client::Endpoint as _;
 use kontiki_tests::processes::DEADLINE;
 use kontiki_types::Read;
 use kontiki_types::command::Route;

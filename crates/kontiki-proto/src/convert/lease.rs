@@ -9,11 +9,6 @@ use kontiki_types::lease::{Expiring, LeaseId, LeaseRef, LeaseStatus, Life, Lifet
 use super::Space;
 use crate::v1;
 
-/// Converts a lease reference in the `default` namespace from protobuf. The lease's home key gets the namespace prefix.
-pub fn lease_ref(lease: v1::LeaseRef) -> LeaseRef {
-    lease_ref_in(Space::DEFAULT, lease)
-}
-
 /// Converts a lease reference in the namespace `space` from protobuf. The lease's home key gets the namespace prefix.
 pub fn lease_ref_in(space: Space, lease: v1::LeaseRef) -> LeaseRef {
     LeaseRef { id: LeaseId(lease.id), at: space.key(&lease.at) }

@@ -321,10 +321,6 @@ impl Groups {
         self.rules_version.get_or_init(|| version);
     }
 
-    /// Does nothing: the readers of a sole voter always check its leadership in their own tasks. The name is released.
-    #[doc(hidden)]
-    pub fn expect_readers_on_other_threads(&self) {}
-
     pub(crate) fn rules_version(&self) -> u64 {
         self.rules_version.get().map_or(0, |version| *version.borrow())
     }

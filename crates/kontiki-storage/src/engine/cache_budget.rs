@@ -158,11 +158,6 @@ impl CacheBudget {
         let old = std::mem::take(&mut *self.discarded.lock());
         drop(old);
     }
-
-    /// The earlier name of [`CacheBudget::free_discarded`].
-    pub fn tidy(&self) {
-        self.free_discarded();
-    }
 }
 
 #[cfg(test)]

@@ -97,11 +97,6 @@ pub trait Engine: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// The earlier name of [`Engine::free_obsolete`].
-    fn tidy(&self) -> Result<bool, Fault> {
-        self.free_obsolete()
-    }
-
     /// Returns a read-only handle on the same data for threads that must not block. On that handle, a read that would need
     /// the disk fails instead. Returns `None` if the engine cannot guarantee that.
     fn cached(&self) -> Option<&dyn Engine> {

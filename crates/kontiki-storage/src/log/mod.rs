@@ -60,8 +60,6 @@ mod salvage;
 mod segment;
 
 pub use preallocation::Preallocation;
-/// The earlier name of [`Preallocation`].
-pub use preallocation::Preallocation as Spares;
 pub use reader::{Footprint, LogReader};
 pub use record::Record;
 pub use salvage::{SalvagedGroup, SalvagedLog};
@@ -260,11 +258,6 @@ impl Log {
     /// Returns a handle with which another thread can prepare spare segments.
     pub fn preallocation(&self) -> Preallocation {
         self.spares.clone()
-    }
-
-    /// The earlier name of [`Log::preallocation`].
-    pub fn spares(&self) -> Preallocation {
-        self.preallocation()
     }
 
     /// Calls [`Preallocation::prepare`] until it has no more work.

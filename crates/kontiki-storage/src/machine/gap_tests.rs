@@ -167,11 +167,11 @@ fn compare_read(reader: &MachineReader, engine: &dyn Engine, roll: &mut impl FnM
     let range = keys(roll(100), 100 + roll(150));
     let (asked, expected) = if roll(3) == 0 {
         let asked = changes(range, Version(at.0.saturating_sub(roll(8))));
-        let (changes, resume) = mvcc::changes(engine, &asked, at).expect("reads");
+        let (changes, resume) = mvcc::changes_with(engine, None, &asked, at).expect("reads");
         (Read::Changes(asked), ReadData::Changes { changes, resume })
     } else {
         let asked = scan(range, roll(2) == 0);
-        let mvcc::Page { rows, resume, .. } = mvcc::page(engine, &asked, at).expect("reads");
+        let mvcc::Page { rows, resume, .. } = mvcc::page_with(engine, None, &asked, at).expect("reads");
         (Read::Scan(asked), ReadData::Page { rows, resume })
     };
     assert_eq!(reader.read(&asked, Some(at)).expect("reads").data, expected, "{asked:?} at {at}");

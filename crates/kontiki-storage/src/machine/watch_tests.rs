@@ -155,7 +155,7 @@ fn all_sources_deliver_the_same_events() {
         let range = KeyRange::new(user(name(roll(40))), user(name(40 + roll(120))));
         let after = versions[round - round.min(roll(80) as usize)];
         let whole = Between { range, filters, ..since(&machine, after) };
-        let expected = sorted(catch_up(&whole, |asked| mvcc::history(&*engine, asked).expect("reads")));
+        let expected = sorted(catch_up(&whole, |asked| mvcc::history_with(&*engine, None, asked).expect("reads")));
         assert_eq!(sorted(events(&machine, &whole, None)), expected, "round {round}");
 
         // Some pages come from an identical watch, which has its own backlog.

@@ -20,7 +20,6 @@ mod prefetch;
 mod recent;
 mod scan;
 mod skipping;
-mod unhinted;
 mod zones;
 
 use bytes::Bytes;
@@ -40,8 +39,7 @@ pub(crate) use prefetch::PointReads;
 pub use prefetch::{Prefetch, Prefetcher};
 pub(crate) use recent::recent_events;
 pub(crate) use scan::page_with;
-pub use scan::{Forward, Page};
-pub use unhinted::{changes, history, page};
+pub use scan::{Forward, Page, page};
 
 /// Returns the value of an internal key as of version `at`, with the version that wrote it. Returns `None` if the key is absent
 /// at `at`.

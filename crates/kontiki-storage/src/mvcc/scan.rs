@@ -247,6 +247,11 @@ pub struct Page {
     pub steps: usize,
 }
 
+/// Returns one page of a scan at a version, without a replica's hints. The scripts that test engines call this.
+pub fn page(engine: &dyn Engine, scan: &Scan, at: Version) -> Result<Page, Fault> {
+    page_with(engine, None, scan, at)
+}
+
 /// One page of a scan at a version. `rows_max` is at least 1.
 pub(crate) fn page_with(engine: &dyn Engine, hints: Option<&Hints>, scan: &Scan, at: Version) -> Result<Page, Fault> {
     if scan.range.is_empty() {

@@ -56,7 +56,7 @@ fn read(machine: &Machine, scan: &Scan) -> (Vec<Row>, Option<Bytes>) {
 /// Returns a scan's rows twice: as the state machine returns them, and as read directly from the engine.
 fn both(machine: &Machine, engine: &dyn Engine, scan: &Scan) -> (Vec<Row>, Vec<Row>) {
     let stored = |scan: &Scan| {
-        let Page { rows, resume, .. } = mvcc::page(engine, scan, Version::MAX).expect("reads");
+        let Page { rows, resume, .. } = mvcc::page_with(engine, None, scan, Version::MAX).expect("reads");
         (rows, resume)
     };
     (pages(scan.clone(), |scan| read(machine, scan)), pages(scan.clone(), stored))
@@ -118,7 +118,7 @@ fn what_is_written_while_a_page_is_read_is_looked_for_again() {
         let cache = Arc::clone(&machine.published.cache);
         let first = scan(descriptor(2).range, 3);
         let watch = cache.watch(&first, machine.reader().clock()).expect("no other reader");
-        let page = mvcc::page(&*engine, &first, Version::MAX).expect("reads");
+        let page = mvcc::page_with(&*engine, None, &first, Version::MAX).expect("reads");
         apply(&mut machine, &[write(vec![], written.iter().map(|number| put(name(*number), "new")).collect())]);
         cache.keep(watch, Some(&page));
         let (answered, stored) = both(&machine, &*engine, &scan(descriptor(2).range, 100));

@@ -1,6 +1,7 @@
 //! Tests which replica `recover` chooses when the replicas stopped at different stages of a split or merge.
 
-use kontiki::{Epoch, Role, Route, key};
+use kontiki::{Epoch, Role, key};
+use kontiki_types::command::Route;
 
 use super::*;
 
