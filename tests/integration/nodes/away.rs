@@ -51,7 +51,7 @@ async fn what_a_node_missed_is_trimmed_and_it_comes_back_by_a_snapshot() {
     cluster.node(3).ready().await.unwrap_or_else(|why| panic!("{why}"));
     progress::caught_up(&load.client, 3, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     assert!(
-        metric(cluster.node(3), "kontiki_snapshots_installed").await > 0,
+        metric(cluster.node(3), "kontiki_snapshot_installs_total").await > 0,
         "it was caught up without a snapshot: this shows nothing"
     );
     load.went_on("it is back", from_us);

@@ -33,7 +33,7 @@ async fn what_was_overwritten_goes_from_all_disks_while_clients_write() {
     for node in cluster.nodes() {
         let mut most = 0;
         loop {
-            let rewrites = metric(node, "kontiki_data_rewrites").await;
+            let rewrites = metric(node, "kontiki_storage_rewrites_total").await;
             let bytes = metric(node, "kontiki_data_bytes").await;
             most = bytes.max(most);
             // A small size alone proves nothing, because the written data may not be flushed yet.

@@ -191,7 +191,7 @@ async fn chunks_that_are_changed_exchanged_cut_off_or_repeated_on_the_way_do_no_
     .await;
     let left = harms.lock().expect("no panic").len();
     assert_eq!(left, 0, "so many harms were not done: this shows little");
-    let failed = metric(cluster.node(4), "kontiki_snapshots_failed").await;
+    let failed = metric(cluster.node(4), "kontiki_snapshot_failures_total").await;
     assert!(failed >= 3, "only {failed} transfers broke");
     bulk.check_and_remove(&load.client).await;
     load.end().await;

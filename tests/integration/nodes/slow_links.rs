@@ -147,7 +147,7 @@ async fn a_snapshot_arrives_although_one_chunk_takes_longer_than_the_progress_ti
     tunnels.bytes_per_second.store(VALUE_BYTES as u64 / 13, Relaxed);
     cluster.node(3).start();
     cluster.node(3).ready().await.unwrap_or_else(|why| panic!("{why}"));
-    assert_eq!(super::metric(cluster.node(3), "kontiki_snapshots_installed").await, 2);
+    assert_eq!(super::metric(cluster.node(3), "kontiki_snapshot_installs_total").await, 2);
 }
 
 /// Puts a base64-encoded value through the etcd HTTP gateway, with a timeout of a minute. Returns the HTTP response.

@@ -79,7 +79,7 @@ impl Receiver {
         let until = Instant::now() + DEADLINE;
         loop {
             let is_there = match moment {
-                Moment::Received(bytes) => self.figure("kontiki_snapshots_received_bytes").await >= bytes,
+                Moment::Received(bytes) => self.figure("kontiki_snapshot_received_bytes_total").await >= bytes,
                 // The other stages are so brief that only the log output can be polled fast enough.
                 _ => self.is_at(moment),
             };

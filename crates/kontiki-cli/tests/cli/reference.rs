@@ -130,17 +130,13 @@ async fn the_metrics_page_is_current() {
     let families = eventually("the node exports every family", || scrape(&etcd, &names)).await;
     assert!(server.stop().await.success());
 
-    let mut sections: [Vec<[String; 4]>; 3] = Default::default();
+    let mut sections: [Vec<[String; 4]>; 2] = Default::default();
     for (name, Family { kind, labels, help }) in families {
-        let section = match (name.starts_with("kontiki_"), help.starts_with("Old name of ")) {
-            (true, false) => 0,
-            (true, true) => 1,
-            (false, _) => 2,
-        };
+        let section = usize::from(!name.starts_with("kontiki_"));
         sections[section].push([format!("`{name}`"), kind, labels.unwrap_or_default(), help]);
     }
     let mut text = String::new();
-    for (title, rows) in ["Kontiki's metrics", "Old names", "Only on the etcd port"].into_iter().zip(sections) {
+    for (title, rows) in ["Kontiki's metrics", "Only on the etcd port"].into_iter().zip(sections) {
         text.push_str(&format!("\n## {title}\n{}", page::table(["metric", "type", "labels", "meaning"], &rows)));
     }
     page::check("metrics.md", &text);

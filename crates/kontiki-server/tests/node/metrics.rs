@@ -28,7 +28,6 @@ const FORBIDDEN: [&str; 17] = [
     "kilobytes",
     "percent",
 ];
-const OLD: &str = "Old name of ";
 
 /// One metric: its type, its help text, and its samples.
 #[derive(Debug, Default)]
@@ -139,15 +138,8 @@ async fn all_metrics_hold_the_conventions_and_old_names_say_what_they_are_called
     assert!(metrics.len() > 30, "{text}");
     for (name, metric) in &metrics {
         hold_the_format(name, metric);
-        assert!(metric.kind != "histogram" || !metric.rows.is_empty(), "{name} is not checked: make this test use it");
-    }
-    let (old, new): (Vec<_>, Vec<_>) = metrics.iter().partition(|(_, metric)| metric.help.starts_with(OLD));
-    for (name, metric) in &new {
         hold_the_conventions(name, metric);
-    }
-    for (name, metric) in old {
-        let now = metric.help.strip_prefix(OLD).expect("the new name").trim_end_matches('.');
-        assert!(new.iter().any(|(known, _)| *known == now), "{name} is called {now} now, which is not there");
+        assert!(metric.kind != "histogram" || !metric.rows.is_empty(), "{name} is not checked: make this test use it");
     }
 
     let accept = "Accept: application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.2\r\n";

@@ -293,7 +293,7 @@ async fn a_node_that_was_away_for_long_is_caught_up_by_a_snapshot() {
     // The node's metrics count the snapshot only once it has notified the sender, shortly after the state is installed.
     eventually("it came by a snapshot", async || {
         let (_, text) = http_get(back.http_addr().expect("served"), "/metrics").await;
-        gauge(&text, "kontiki_snapshots_installed").is_some_and(|installed| installed > 0)
+        gauge(&text, "kontiki_snapshot_installs_total").is_some_and(|installed| installed > 0)
     })
     .await;
 

@@ -173,13 +173,13 @@ async fn a_snapshot_whose_line_breaks_goes_on_where_it_was_and_keeps_its_rate() 
         let node = cluster.node(sender).expect("there");
         Receiver::new(node.http.clone(), node.log(), bulk.partition())
     };
-    let failed = || async { ensure(sends.figure("kontiki_snapshots_failed").await > 0, "no snapshot has failed") };
+    let failed = || async { ensure(sends.figure("kontiki_snapshot_failures_total").await > 0, "no snapshot has failed") };
     eventually("the transfer is given up", failed).await;
 
     operator.cluster().await.links.mend();
     until("three replicas again", &client, is_redundant).await;
     let took = begun.elapsed();
-    let received = receiver.figure("kontiki_snapshots_received_bytes").await;
+    let received = receiver.figure("kontiki_snapshot_received_bytes_total").await;
     println!("{} MiB came as {received} bytes in {took:?}, with a broken line in the middle", bulk.bytes() / MIB);
     assert!(received < bulk.bytes() * 5 / 4, "it began again: {received} bytes were received");
     assert!(took.as_secs() >= bulk.bytes() / (2 * MIB) - 1, "faster than 2 MiB per second");

@@ -17,61 +17,32 @@ struct Moment {
     rewrites: u64,
 }
 
-/// A monotonic counter. It is also reported as a gauge under its original name, for dashboards that use that name.
+/// A monotonic counter.
 struct Count {
     name: &'static str,
     help: &'static str,
-    old_name: &'static str,
     read: fn(&Moment) -> u64,
 }
 
 const COUNTS: [Count; 8] = [
-    Count {
-        name: "raft_log_trims",
-        help: "How often the log of a partition was trimmed",
-        old_name: "log_trims",
-        read: |now| now.log.trims,
-    },
-    Count {
-        name: "storage_rewrites",
-        help: "Parts of the data rewritten to remove old versions",
-        old_name: "data_rewrites",
-        read: |now| now.rewrites,
-    },
+    Count { name: "raft_log_trims", help: "How often the log of a partition was trimmed", read: |now| now.log.trims },
+    Count { name: "storage_rewrites", help: "Parts of the data rewritten to remove old versions", read: |now| now.rewrites },
     Count {
         name: "storage_flushes",
         help: "Flushes of the storage engine before the log was trimmed",
-        old_name: "flushes",
         read: |now| now.log.flushes,
     },
-    Count {
-        name: "snapshot_sends",
-        help: "Snapshots sent and installed by their receivers",
-        old_name: "snapshots_sent",
-        read: |now| now.snapshots.sent,
-    },
-    Count {
-        name: "snapshot_installs",
-        help: "Snapshots received and installed",
-        old_name: "snapshots_installed",
-        read: |now| now.snapshots.installed,
-    },
+    Count { name: "snapshot_sends", help: "Snapshots sent and installed by their receivers", read: |now| now.snapshots.sent },
+    Count { name: "snapshot_installs", help: "Snapshots received and installed", read: |now| now.snapshots.installed },
     Count {
         name: "snapshot_failures",
         help: "Interrupted snapshot transfers, sent or received; most resume",
-        old_name: "snapshots_failed",
         read: |now| now.snapshots.failed,
     },
-    Count {
-        name: "snapshot_sent_bytes",
-        help: "Bytes of rows sent in snapshots",
-        old_name: "snapshots_sent_bytes",
-        read: |now| now.snapshots.sent_bytes,
-    },
+    Count { name: "snapshot_sent_bytes", help: "Bytes of rows sent in snapshots", read: |now| now.snapshots.sent_bytes },
     Count {
         name: "snapshot_received_bytes",
         help: "Bytes of rows received in snapshots",
-        old_name: "snapshots_received_bytes",
         read: |now| now.snapshots.received_bytes,
     },
 ];
@@ -85,15 +56,9 @@ pub(super) struct RaftMetrics {
     segments: NodeGauge,
     compaction_debt_bytes: NodeGauge,
     flushed_ago: Gauge<f64, AtomicU64>,
-    old_flushed_ago_ms: NodeGauge,
     sending: NodeGauge,
     receiving: NodeGauge,
-    counts: [(Counter<u64, AtomicU64>, NodeGauge); COUNTS.len()],
-}
-
-/// Returns the help text for the old name of a metric that is now called `name`.
-fn old_name_of(name: &str) -> String {
-    format!("Old name of kontiki_{name}")
+    counts: [Counter<u64, AtomicU64>; COUNTS.len()],
 }
 
 impl RaftMetrics {
@@ -106,13 +71,10 @@ impl RaftMetrics {
         registry.register("data_compaction_debt_bytes", help, self.compaction_debt_bytes.clone());
         let help = "Time since the last flush of the storage engine before the log was trimmed; 0: none yet";
         registry.register_with_unit("storage_flushed_ago", help, Unit::Seconds, self.flushed_ago.clone());
-        let help = old_name_of("storage_flushed_ago_seconds");
-        registry.register("flushed_ago_milliseconds", help, self.old_flushed_ago_ms.clone());
         registry.register("snapshots_sending", "Snapshots being sent", self.sending.clone());
         registry.register("snapshots_receiving", "Snapshots being received", self.receiving.clone());
-        for (Count { name, help, old_name, .. }, (count, old)) in COUNTS.iter().zip(&self.counts) {
+        for (Count { name, help, .. }, count) in COUNTS.iter().zip(&self.counts) {
             registry.register(*name, *help, count.clone());
-            registry.register(*old_name, old_name_of(&format!("{name}_total")), old.clone());
         }
     }
 
@@ -125,12 +87,10 @@ impl RaftMetrics {
         self.compaction_debt_bytes.set(groups.compaction_debt_bytes());
         let flushed_ago_ms = now.log.flushed_ago_ms.unwrap_or_default();
         self.flushed_ago.set(Duration::from_millis(flushed_ago_ms).as_secs_f64());
-        self.old_flushed_ago_ms.set(flushed_ago_ms);
         self.sending.set(now.snapshots.sending);
         self.receiving.set(now.snapshots.receiving);
-        for (Count { read, .. }, (count, old)) in COUNTS.iter().zip(&self.counts) {
+        for (Count { read, .. }, count) in COUNTS.iter().zip(&self.counts) {
             count.inner().store(read(&now), Ordering::Relaxed);
-            old.set(read(&now));
         }
     }
 }
