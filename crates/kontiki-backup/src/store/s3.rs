@@ -65,7 +65,6 @@ pub struct S3 {
     proxy: Option<(String, String)>,
     timeout: Option<Duration>,
     warnings: Vec<String>,
-    refusal: Option<String>,
 }
 
 impl fmt::Debug for S3 {
@@ -181,12 +180,6 @@ impl S3 {
     pub fn warning(mut self, text: String) -> Self {
         self.warnings.push(text);
         self
-    }
-
-    /// Makes every use of the location fail with this message. A server with such a location still starts.
-    #[doc(hidden)]
-    pub fn refusing(self, why: String) -> Self {
-        Self { refusal: Some(why), ..self }
     }
 
     /// Returns the location `s3://BUCKET/PREFIX`. It contacts no server.

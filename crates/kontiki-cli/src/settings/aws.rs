@@ -39,14 +39,8 @@ fn location_with(url: &str, variable: Variables<'_>) -> Result<Location, Failure
     {
         return Err(error.into());
     }
-    let complete = Profile::read(variable).and_then(|profile| Ok(Settings { variable, profile }.complete(url)?.location(url)?));
-    complete.or_else(|failure| {
-        // Release 0.1.1 read only the basic settings. If those are valid, a server must still start, so only its backups fail.
-        let variable: Variables<'_> = &|name| variable(name).filter(|_| name != "AWS_DEFAULT_PROFILE");
-        let settings = Settings { variable, profile: Profile::read(variable)? };
-        let endpoint = settings.get(ENDPOINT_VARIABLES).or_else(|| settings.get(&["endpoint_url"]));
-        Ok(settings.basic(endpoint)?.refusing(failure.message).location(url)?)
-    })
+    let settings = Settings { variable, profile: Profile::read(variable)? };
+    Ok(settings.complete(url)?.location(url)?)
 }
 
 struct Settings<'a> {

@@ -129,7 +129,6 @@ impl S3 {
 
     pub(super) fn connect(&self, bucket: &str, credentials: Credentials) -> Result<Client, String> {
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        self.refusal.clone().map_or(Ok(()), Err)?;
 
         let url = self.url_of(bucket);
         let region = self.region_name().to_owned();

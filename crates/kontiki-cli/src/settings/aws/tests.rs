@@ -98,8 +98,8 @@ fn a_setting_without_effect_is_named() {
 }
 
 #[test]
-fn a_server_still_starts_with_a_mistake_in_a_setting_that_releases_did_not_read() {
+fn a_mistake_in_any_setting_is_refused() {
     for name in ["AWS_SERVER_SIDE_ENCRYPTION", "AWS_USE_FIPS_ENDPOINT", "AWS_DEFAULT_PROFILE"] {
-        with("s3://bucket", &[("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b"), (name, "wrong")]).expect(name);
+        with("s3://bucket", &[("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b"), (name, "wrong")]).expect_err(name);
     }
 }
