@@ -28,11 +28,13 @@ from harness import NODES, PATIENCE_SECONDS, PROGRAM, ROOT, DrillError, Processe
 ZONES = {1: "a", 2: "b", 3: "c"}
 RANGE = "10s"
 
-NODE_MISSING = {"KontikiNodeDown", "KontikiPeerUnreachable", "KontikiPartitionsUnderReplicated"}
+NODE_MISSING = {"KontikiNodeDown", "node-down", "under-replicated"}
 # These depend on the disk of the machine that runs the drill.
-IGNORED = {"KontikiDiskSlow", "KontikiDiskSpaceLow"}
+IGNORED = {"KontikiDiskSlow"}
 # All nodes share a host, and the drill kills one leader after another.
 IGNORED |= {"KontikiProblemNote", "KontikiProblemWarning", "KontikiElectionsRepeated"}
+# The problems that the drill causes. Each counts as an alert of its own, unless it is only a note.
+CODES = {"node-down", "node-fault", "under-replicated", "check-failed", "zone-risk", "certificate-expires"}
 
 
 class Drill(Processes):
@@ -133,6 +135,9 @@ class Drill(Processes):
             if failed := [(rule["name"], rule["lastError"]) for rule in rules if rule["health"] == "err"]:
                 raise DrillError(f"rules cannot be evaluated: {failed}")
             active = {rule["name"]: rule["state"] for rule in rules if rule["state"] != "inactive"}
+            serious = [rule for rule in rules if rule["name"] in ("KontikiProblemCritical", "KontikiProblemWarning")]
+            problems = {alert["labels"]["code"]: alert["state"] for rule in serious for alert in rule["alerts"]}
+            active |= {code: state for code, state in problems.items() if code in CODES}
             states = {name: state for name, state in active.items() if name not in IGNORED and name not in possible}
             return states != dict.fromkeys(firing, "firing") and f"the alerts are {states}"
 
@@ -177,8 +182,8 @@ def check_flipped_bit(drill: Drill) -> None:
     blamed = {one["node"] for finding in findings for one in finding["replaced"]}
     if blamed != {3} or not all(table in finding["detail"] for finding in findings):
         raise DrillError(f"`kontiki check` does not blame {table} of n3: {checked.stdout}{checked.stderr}")
-    repairing = ("KontikiNodeFault", "KontikiNodeNotReady", "KontikiPartitionsUnderReplicated", "KontikiCallsFailing")
-    drill.expect("a check finds it", {"KontikiReplicaCheckFailed"}, possible=repairing)
+    repairing = ("node-fault", "under-replicated", "KontikiProblemCritical", "KontikiCallsFailing")
+    drill.expect("a check finds it", {"check-failed"}, possible=repairing)
 
     def unrepaired() -> list[int]:
         return [
@@ -188,7 +193,7 @@ def check_flipped_bit(drill: Drill) -> None:
         ]
 
     until("n3 has new replicas of all partitions", unrepaired)
-    drill.expect("the finding outlasts the repair", {"KontikiReplicaCheckFailed"})
+    drill.expect("the finding outlasts the repair", {"check-failed"})
     drill.run("check")
     drill.expect("a second check passes", set())
 
@@ -198,8 +203,8 @@ def check_lost_nodes(drill: Drill) -> None:
     drill.kill(3)
     drill.expect("n3 is killed", NODE_MISSING)
     drill.kill(2)
-    outage = {"KontikiPartitionsWithoutLeader", "KontikiProblemCritical"}
-    drill.expect("n2 is killed too", NODE_MISSING | outage, possible=("KontikiCallsFailing",))
+    outage = {"KontikiPartitionsWithoutLeader", "KontikiProblemCritical", "KontikiNodeDown", "node-down"}
+    drill.expect("n2 is killed too", outage, possible=("under-replicated", "KontikiCallsFailing"))
     drill.kill(1)
     drill.expect("all are killed", {"KontikiNodeDown", "KontikiClusterDown"})
     for node in NODES:
@@ -215,8 +220,8 @@ def check_lost_nodes(drill: Drill) -> None:
 def check_broken_disk(drill: Drill) -> None:
     drill.break_disk(3)
     drill.run("put", "key", "value")
-    faulty = {"KontikiNodeFault", "KontikiNodeNotReady", "KontikiPartitionsUnderReplicated"}
-    drill.expect("the disk of n3 fails", faulty, possible=("KontikiCallsFailing", "KontikiProblemCritical"))
+    faulty = {"node-fault", "under-replicated", "KontikiProblemCritical"}
+    drill.expect("the disk of n3 fails", faulty, possible=("KontikiCallsFailing",))
     drill.kill(3)
     drill.start(3)
     drill.expect("n3 is restarted with a working disk", set())
@@ -238,9 +243,9 @@ def check_settings(drill: Drill) -> None:
     drill.run("cert", "node", "n3", "--host", "127.0.0.1", "--valid", "2m", "--dir", ".", "--force")
     drill.kill(3)
     drill.start(3, "--tls-cert", "n3.crt", "--tls-key", "n3.key", "--tls-ca", "ca.crt", zone=ZONES[1])
-    drill.expect("n3 has the zone of n1 and a new certificate", {"KontikiZoneRisk"})
+    drill.expect("n3 has the zone of n1 and a new certificate", {"zone-risk"})
     until("the certificate is half used", lambda: not drill.has_data("kontiki_certificate_expires_seconds < 70"))
-    drill.expect("the certificate nears its end", {"KontikiZoneRisk", "KontikiCertificateExpiring"})
+    drill.expect("the certificate nears its end", {"zone-risk", "certificate-expires"})
     if f"zone {ZONES[1]} holds a majority" not in (warnings := drill.run("status").stderr):
         raise DrillError(f"`kontiki status` does not warn of the zone: {warnings}")
     drill.kill(3)

@@ -102,7 +102,7 @@ fn each_alert_has_a_test_and_a_section_in_the_manual() {
     let tests = read("deploy/prometheus/alerts.test.yml");
     let manual = read("docs/operate/monitoring.md");
     let alerts: BTreeSet<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
-    assert!(alerts.len() >= 10, "only {alerts:?} were found");
+    assert!(alerts.len() >= 5, "only {alerts:?} were found");
     assert_eq!(words(&tests, "Kontiki"), alerts, "the alerts that are tested");
     let chapter = manual.split("\n## ").find(|chapter| chapter.starts_with("Alerts\n")).expect("the manual lists the alerts");
     let sections = chapter.split("\n### ").skip(1).filter_map(|section| section.split_once('\n'));
