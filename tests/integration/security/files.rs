@@ -4,8 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kontiki::{Certificates, ClientOptions, Pem, Secret, TcpDial};
-use kontiki_client::Endpoint as _;
-use kontiki_client::Remote;
+use kontiki_client::{Endpoint as _, Remote};
 use kontiki_tests::load::{self, Load};
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};

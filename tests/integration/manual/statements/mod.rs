@@ -5,7 +5,7 @@
 //!   docs/develop/grpc.md ────── grpc         lists all calls
 //!   every .md file ──────────── links        the links, headings and paths that it names exist
 //!   docs/operate/repair.md ──── problems     lists every problem code
-//!   programs and alerts ─────── messages     the pages that they name exist, also for earlier releases
+//!   programs and alerts ─────── messages     the pages that they name exist
 //!   every text file ─────────── references   cites no document outside the repository
 //! ```
 //!

@@ -1,7 +1,7 @@
 //! Tests which replica `recover` chooses when the replicas stopped at different stages of a split or merge.
 
 use kontiki::{Epoch, Role, key};
-use kontiki_types::command::Route;
+use kontiki_client::Route;
 
 use super::*;
 
