@@ -265,6 +265,9 @@ impl Plan {
                 if !is_equal && !self.tables.contains_key(&row.key) {
                     writes.put(row).await?;
                 }
+                if copied.rows.is_multiple_of(BATCH_ROWS as u64) {
+                    reporter.progress(copied);
+                }
                 next = saved.next().await?;
             }
 
@@ -273,8 +276,9 @@ impl Plan {
                 deleted += 1;
             }
             writes.send().await?;
-            reporter.progress(copied);
         }
+
+        reporter.progress(copied);
         Ok(deleted)
     }
 

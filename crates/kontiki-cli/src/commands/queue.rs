@@ -96,7 +96,7 @@ async fn list(client: &Client, output: Output, prefix: &[u8]) -> Result<(), Stop
     let mut listing = Listing::new(output, &QUEUE_HEADER);
     let mut names = Names::new(client, output, Kind::Queue, prefix);
     while let Some(names) = names.next().await? {
-        let reads = stream::iter(names).map(async |name| {
+        let reads = stream::iter(names).map(|name| async move {
             let named = Named::new(client, output, name);
             let stats = named.queue.stats().await;
             (named, stats)

@@ -67,7 +67,7 @@ async fn list(client: &Client, output: Output, prefix: &[u8]) -> Result<(), Stop
     let mut listing = Listing::new(output, &["TABLE", "VERSION", "INDEXES"]);
     let mut names = Names::new(client, output, Kind::Table, prefix);
     while let Some(names) = names.next().await? {
-        let reads = stream::iter(names).map(async |name| {
+        let reads = stream::iter(names).map(|name| async move {
             let table = TableView::new(client, &String::from_utf8_lossy(&name))?;
             let schema = table.schema().await;
             Ok::<_, Error>((table, schema))
