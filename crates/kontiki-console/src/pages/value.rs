@@ -1,7 +1,7 @@
 //! One key: its value as text or as a hex dump, its earlier versions, and the value as a file.
 
 use kontiki_client::namespace::{DEFAULT_NAME, Selection};
-use kontiki_client::{Client, Error, NamespaceId, ReadLevel, Row, Seen, Ttl, Version, key};
+use kontiki_client::{Client, Error, ErrorKind, NamespaceId, ReadLevel, Row, Seen, Ttl, Version, key};
 use kontiki_recipes::inspect::{TableKey, TablePart, format_tuple};
 use maud::{Markup, html};
 
@@ -58,9 +58,9 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
 
 pub(super) async fn download(client: &Client, query: &Query) -> Result<PageContent, Error> {
     match history::read_as_of(client, query.at, |level| client.get_with(&query.key, level)).await? {
+        (_, true) => Err(Error::new(ErrorKind::Unavailable, "no leader has answered, so the file could be out of date")),
         (Seen { value: Some(row), .. }, false) => Ok(PageContent::File(row.value)),
-        // A file could not say that it is missing or out of date.
-        _ => page(client, query).await,
+        (Seen { value: None, .. }, false) => page(client, query).await,
     }
 }
 
