@@ -172,7 +172,7 @@ impl Endpoint for Remote {
                 Read::Get { keys } => {
                     let request = || convert::batch_get_request(route, &level, &keys);
                     let question = || Ok(Question::BatchGet(v1::BatchGetRequest { turn: turn(), ..request()? }));
-                    let Answered::BatchGet(mut response) = this.ask_for_rows(question, timeout).await? else {
+                    let Answered::BatchGet(mut response) = this.ask_for_rows(route.partition, question, timeout).await? else {
                         return Err(wrong_response_type(false));
                     };
                     let held = std::mem::take(&mut response.turns);
