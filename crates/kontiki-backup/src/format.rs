@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   DIR/MANIFEST         describes the backup and each part; written last, it marks the backup as complete
-//!   DIR/WRITER           in place of PROGRESS, in S3 and in a schedule: reserves DIR for one run
+//!   DIR/WRITER           in S3 and in a schedule: reserves DIR for one run
 //!   DIR/parts/000001     rows in key order, in blocks with checksums
 //!   DIR/parts/000002 ...
 //! ```
