@@ -5,6 +5,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
 use kontiki_types::{CallError, Retry};
+use tonic::Code;
 
 use super::*;
 
