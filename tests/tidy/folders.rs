@@ -12,7 +12,7 @@ use std::collections::HashMap;
 
 use crate::sources::{Source, code, only_in_tests};
 
-/// For each crate, its folders from the highest layer to the lowest. `kontiki-types` has no row, because its released module
+/// For each crate, its folders from the highest layer to the lowest. `kontiki-types` has no row, because its module
 /// `limits` holds both the limits that other modules use and the checks of those modules' types.
 const FOLDERS: &[(&str, &[&str])] = &[
     (
@@ -40,7 +40,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
-    ("kontiki-console", &["console", "pages", "problems", "health", "listing", "layout", "query", "text"]),
+    ("kontiki-console", &["console", "pages", "problems", "health", "listing", "history", "layout", "query", "text", "clock"]),
     ("kontiki-etcd", &["import", "front", "http", "services", "store", "convert", "error", "host", "pb", "generated"]),
     ("kontiki-observe", &["explain", "stopwatch", "trace"]),
     (

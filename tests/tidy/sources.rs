@@ -36,12 +36,12 @@ const SEAMS: &[&str] = &[
     "crates/kontiki-backup/src/catalog/dates.rs", // a restore has no cluster to ask for the time
     "crates/kontiki-backup/src/rebuild/place.rs", // clears and moves the files of a restored data directory
     "crates/kontiki-backup/src/store/local.rs",
-    "crates/kontiki-backup/src/target/resumable.rs", // locks and clears the directory of a backup
+    "crates/kontiki-backup/src/target/locked.rs", // locks and clears the directory of a backup
     "crates/kontiki-cli/",
     "crates/kontiki-client/src/dial.rs",
     "crates/kontiki-client/src/dial/lookup.rs",
     "crates/kontiki-client/src/options.rs", // draws the seed of a client that was given none
-    "crates/kontiki-console/src/pages/slow.rs", // reads the wall clock to display ages
+    "crates/kontiki-console/src/clock.rs",  // reads the wall clock to display ages
     "crates/kontiki-proto/tests/generated.rs",
     "crates/kontiki-recipes/examples/",
     "crates/kontiki-server/src/base/env/",
