@@ -261,7 +261,7 @@ mod tests {
         let [one, other] = [["c:1", "a:1", "b:1"], ["b:1", "c:1", "a:1"]].map(|members| list("b:1", &members, PLAIN));
         assert_eq!((one.own, other.own), (Some(NodeId(2)), Some(NodeId(2))));
         assert_eq!(one.members, other.members);
-        let by_listen = MemberList::of(&mut options("127.0.0.1:2", None, &["localhost:1", "localhost:2"]), NUMBERED);
+        let by_listen = MemberList::of(&mut options("127.0.0.1:2", None, &["localhost:1", "localhost:2"]));
         assert_eq!(by_listen.expect("valid").and_then(|list| list.own), Some(NodeId(2)));
     }
 
@@ -269,8 +269,9 @@ mod tests {
     fn a_node_without_an_address_is_the_first_member_of_a_numbered_list_and_refuses_a_plain_one() {
         for listen in ["0.0.0.0:1", "127.0.0.1:1"] {
             let mut given = options(listen, None, &["a:1", "b:1"]);
-            assert!(MemberList::of(&mut given, NUMBERED).expect("valid").is_none() && given.node_id == FIRST);
-            let refused = MemberList::of(&mut given, PLAIN).expect_err("refused").to_string();
+            assert!(MemberList::of(&mut given).expect("valid").is_none() && given.node_id == FIRST);
+            given.naming = PLAIN;
+            let refused = MemberList::of(&mut given).expect_err("refused").to_string();
             assert!(refused.contains("set advertise"), "{refused}");
         }
     }
