@@ -14,7 +14,7 @@ use super::Client;
 use super::keys::{internal, user_row};
 use super::reads::newest_write;
 use super::scan::ScanOptions;
-use crate::router::Call;
+use crate::router::{Call, Taking, Turns};
 
 /// Returns the keys to get for the rows of a scan, or `None` to give up.
 type KeysFor<'a> = &'a (dyn Fn(&[Row]) -> Option<Vec<Bytes>> + Sync);
@@ -24,9 +24,22 @@ impl Client {
     /// arbitrarily stale, so the caller must check it, for example with a condition.
     #[doc(hidden)]
     pub async fn get_unconfirmed(&self, key: &[u8]) -> Result<Option<Row>, Error> {
+        self.get_near(key, self.near_call()).await
+    }
+
+    /// Like [`Client::get_unconfirmed`], before a conditional write. If transactions take turns on the key, a leader lets this read
+    /// wait too, and [`Client::is_busy`] then tells the caller to use a transaction.
+    #[doc(hidden)]
+    pub async fn get_for_update(&self, key: &[u8]) -> Result<Option<Row>, Error> {
+        let call = self.near_call();
+        let turns = Turns::new(self.router().contender(call.left()), 0, Taking::AtLeaders);
+        self.get_near(key, call.taking(Some(turns))).await
+    }
+
+    async fn get_near(&self, key: &[u8], call: Call) -> Result<Option<Row>, Error> {
         let key = internal(self.namespace, key)?;
         let level = ReadLevel::AtLeast(Token::default());
-        let served = self.router().get(std::slice::from_ref(&key), &level, self.near_call()).await;
+        let served = self.router().get(std::slice::from_ref(&key), &level, call).await;
         match served.map_err(|failure| self.failed(failure.into_call()))?.reply.data {
             ReadData::Values(mut rows) => Ok(rows.pop().flatten().map(user_row)),
             _ => Ok(None),

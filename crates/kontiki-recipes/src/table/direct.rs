@@ -107,7 +107,7 @@ impl<'a> Attempt<'a> {
 
     /// Returns `None` if the replica may lack an earlier write of this handle, or if transactions wait for the row.
     async fn read(&self) -> Result<Option<Old>, Error> {
-        let row = self.table.client.get_unconfirmed(&self.key).await?;
+        let row = self.table.client.get_for_update(&self.key).await?;
         let is_behind = row.as_ref().map_or(Version::ZERO, |row| row.version) < self.table.hints.lock().written(&self.key);
         Ok((!is_behind && !self.table.client.is_busy(&self.key)).then(|| row.map_or(Old::Absent, Old::Is)))
     }
