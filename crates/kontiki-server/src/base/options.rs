@@ -231,7 +231,7 @@ impl NodeOptions {
         self.raft.check()
     }
 
-    /// Returns the options of snapshots, with the rate and the reserve that were set.
+    /// Returns the options of snapshots, with the rate that was set.
     pub(crate) fn given_snapshots(&self) -> SnapshotOptions {
         SnapshotOptions {
             bytes_per_second: self.snapshot_rate.unwrap_or(self.snapshots.bytes_per_second),

@@ -11,7 +11,7 @@ use kontiki_types::report::Stage;
 use kontiki_types::txn::{
     Branch, BranchRefusals, Commit, Decision, LeaseUses, Outcome, Part, StepReply, Txn, TxnId, TxnStep, Vote, blind_writes,
 };
-use kontiki_types::{Bytes, CallError, Condition, Descriptor, KeyRange, Op, PartitionId, Reject, RequestId, Version, limits};
+use kontiki_types::{Bytes, CallError, Condition, Descriptor, KeyRange, PartitionId, Reject, RequestId, Version, limits};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -376,10 +376,8 @@ impl Coordinator {
             let leases = leases.remove(&at).unwrap_or_default();
             let step = if is_page {
                 TxnStep::PreparePage { txn, anchor, part }
-            } else if checks_leases {
-                TxnStep::PrepareBranches { txn, anchor, part, leases }
             } else {
-                TxnStep::Prepare { txn, anchor, part }
+                TxnStep::PrepareBranches { txn, anchor, part, leases }
             };
             (&map.partitions[at], step)
         };
