@@ -15,6 +15,7 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::read::Scan;
 use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
@@ -90,6 +91,10 @@ impl Endpoint for Faulty {
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         self.send(self.injector.begin_read(&read), read, move |inner, read| inner.read(route, level, read, timeout))
+    }
+
+    fn read_short_page(&self, route: Route, level: ReadLevel, scan: Scan, timeout: Duration) -> Answer<ReadReply> {
+        self.read(route, level, Read::Scan(scan), timeout)
     }
 
     fn read_in_turn(
