@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::{ClusterChange, Join};
-use kontiki_server::Node;
 use kontiki_storage::engine::{
     Batch, CacheBudget, Cursor, Engine, EngineStats, Health, Horizons, MemoryEngine, Part, Sample, Stage, View,
 };
