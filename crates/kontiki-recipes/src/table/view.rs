@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::stream::{self, BoxStream};
+use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Client, Key, ScanOptions, WriteBatch};
 use kontiki_types::{Error, ReadLevel, Reject, Row, Version, key, limits};
@@ -175,12 +175,9 @@ impl TableView {
 
         let is_unique = self.finished_index(name).await?.is_unique;
         let prefix = format!("{}/.index/{name}/", self.0.name);
-        let pages = self.0.client.scan_pages(scan_options(prefix.as_bytes(), &selection));
-        let entries = pages.map_ok(|page| {
-            let version = page.version;
-            stream::iter(page.rows).map(move |entry| Ok::<_, Error>((entry, version)))
-        });
-        let reads = entries.try_flatten().map_ok(move |(entry, version)| {
+        let version = self.0.snapshot_version(prefix.clone().into()).await?;
+        let entries = self.0.client.scan(scan_options(prefix.as_bytes(), &selection).level(ReadLevel::Snapshot(version)));
+        let reads = entries.map_ok(move |entry| {
             let position = entry.key.slice(prefix.len()..);
             view.clone().by_entry(entry, position, is_unique, version)
         });
