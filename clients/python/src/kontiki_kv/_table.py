@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any, Generic, TypeVar
 
 from . import keys
-from ._errors import InvalidError, UndecodableError
+from ._errors import InvalidError, UnavailableError, UndecodableError
 from ._proto import kv_pb2
 from ._scan import Scan, rows_wanted
 from ._scope import Scope
@@ -23,6 +23,7 @@ V = TypeVar("V")
 _NAME_BYTES_MAX = 1024
 _KEY_BYTES_MAX = 16 * 1024
 _PAGE_ENTRIES_MAX = 1024
+_RESTORING = b'{"a restore of this table has not finished":true}'
 
 
 class _Layout:
@@ -94,6 +95,8 @@ class _IndexScan:
             first_row = kv_pb2.ScanRequest(start=start, end=end, keys_only=True, level=self._request.level)
             if not await Scan(self._scope, first_row, limit=1)._fill():
                 return  # Nothing has been written yet.
+        elif record.value == _RESTORING:
+            raise UnavailableError(f"the table {layout.name!r} is being restored from a backup; wait until that has finished")
 
         try:
             listed = json.loads(record.value)["indexes"] if record else {}
