@@ -31,6 +31,8 @@ pub(crate) const MANIFEST: &str = "MANIFEST";
 /// The file that reserves a location for one run. Its name sorts after `MANIFEST`, so a listing reports `WRITER` after
 /// `MANIFEST`.
 pub(crate) const WRITER: &str = "WRITER";
+/// The file that an unfinished backup of 0.1.12 has in a local directory. It is removed with that backup.
+pub(crate) const PROGRESS: &str = "PROGRESS";
 /// The subfolder of a backup that holds its data files, which are called parts.
 pub(crate) const PARTS: &str = "parts";
 /// The size at which a part file is closed and the next is started.

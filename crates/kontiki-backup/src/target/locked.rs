@@ -12,12 +12,12 @@ use kontiki_types::Error;
 use super::Destination;
 use crate::error::{bad_file, failed};
 use crate::format::manifest::{Manifest, complete_already};
-use crate::format::{PARTS, part};
+use crate::format::{PARTS, PROGRESS, part};
 use crate::store::Location;
 use crate::store::local::{FolderLock, create_dir};
 
 /// The files that a killed backup, also one of 0.1.12, may leave beside its parts.
-const LEFTOVERS: [&str; 3] = ["PROGRESS", "PROGRESS.new", "MANIFEST.new"];
+const LEFTOVERS: [&str; 3] = [PROGRESS, "PROGRESS.new", "MANIFEST.new"];
 /// A folder that the root of a new ext4 volume contains, and that is therefore tolerated in the backup directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
