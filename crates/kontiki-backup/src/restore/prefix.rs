@@ -73,13 +73,13 @@ pub struct RestoredPrefix {
 impl Restore {
     /// Restores the keys that start with `prefix` in the backup's namespace of this name, into the cluster's namespace of the same
     /// name. The prefix `users/.` selects the table `users` with its indexes.
-    pub fn into_prefix(self, client: &Client, namespace: impl Into<String>, prefix: impl Into<Bytes>) -> PrefixRestore {
+    pub fn into_prefix(self, client: &Client, namespace: impl Into<String>, prefix: impl AsRef<[u8]>) -> PrefixRestore {
         let cancel = Box::pin(std::future::pending());
         PrefixRestore {
             restore: self,
             client: client.clone(),
             namespace: namespace.into(),
-            prefix: prefix.into(),
+            prefix: Bytes::copy_from_slice(prefix.as_ref()),
             replace: false,
             cancel,
         }

@@ -108,7 +108,7 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
 /// Restores the keys under a prefix into a running cluster.
 pub async fn prefix(client: &Client, namespace: &str, output: Output, asked: RestorePrefix) -> Result<(), Stop> {
     let bar = bar(None);
-    let mut restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_prefix(client, namespace, asked.prefix.clone());
+    let mut restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_prefix(client, namespace, &asked.prefix);
     if asked.replace {
         restore = restore.replace();
     }
