@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki_client::Client;
 use kontiki_testing::{Cluster, Outcome};
 use kontiki_types::{Error, NodeId, PartitionId};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 const LEADER: NodeId = NodeId(1);
 const FOLLOWERS: [NodeId; 2] = [NodeId(2), NodeId(3)];

@@ -33,7 +33,7 @@ async fn begin(client: Client, namespace: String) -> Result<(SnapshotWriter, Pag
     // Unlike other backups of one namespace, a snapshot represents the whole store, as in etcd, so it includes the users.
     let manifest = contents::with_rules(manifest, &client, &reporter).await?;
     let age = Age::of(&client, &manifest).await?;
-    let pages = pages(&client, &manifest, age, None, Bytes::new(), reporter);
+    let pages = pages(&client, &manifest, age, None, reporter);
     Ok((SnapshotWriter::new(manifest)?, pages))
 }
 
