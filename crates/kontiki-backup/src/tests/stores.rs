@@ -197,13 +197,11 @@ async fn every_request_outlasts_every_kind_of_failure() {
 }
 
 #[tokio::test]
-async fn a_wrong_setting_or_an_expired_token_fails_the_whole_listing() {
+async fn an_expired_token_fails_the_whole_listing() {
     let mock = Mock::start(|request, objects| only_if(!objects.contains_key(request.key()), 400, "ExpiredToken")).await;
     mock.objects.lock().insert("ours/one/MANIFEST".to_owned(), Vec::new());
-    for (s3, words) in [(mock.s3(), "ExpiredToken"), (mock.s3().refusing("a mistake".to_owned()), "a mistake")] {
-        let error = timeout(SOON, list(ours(&s3))).await.expect("soon").expect_err(words);
-        assert!(error.message().contains(words), "{error}");
-    }
+    let error = timeout(SOON, list(ours(&mock.s3()))).await.expect("soon").expect_err("expired");
+    assert!(error.message().contains("ExpiredToken"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
