@@ -20,19 +20,17 @@ pub(crate) async fn read_as_of<T, F: Future<Output = Result<T, Error>>>(
         Ok(found) => return Ok((found, false)),
         Err(error) => error,
     };
-    let newest = match error.reject() {
-        Some(Reject::VersionInFuture { newest, .. }) => Some(*newest),
-        _ => None,
-    };
+    let is_unreached = matches!(error.reject(), Some(Reject::VersionInFuture { .. }));
 
-    match (at, newest) {
-        (None, _) if error.kind() == ErrorKind::Unavailable => Ok((read(ANY_AGE).await.map_err(|_| error)?, true)),
-        (Some(at), Some(_)) if text::is_time(at) && is_pinned(client) => {
+    match at {
+        None if error.kind() == ErrorKind::Unavailable => Ok((read(ANY_AGE).await.map_err(|_| error)?, true)),
+        Some(at) if is_unreached && text::is_time(at) && is_pinned(client) => {
             Err(Error::new(ErrorKind::Invalid, "an etcd-compatible namespace records no times; give a revision"))
         }
         // Versions advance only with writes, so the newest one also holds the state of every time since.
-        (Some(at), Some(newest)) if text::is_time(at) && at.ms() <= clock::now_ms() => {
-            Ok((read(ReadLevel::Snapshot(newest)).await?, false))
+        Some(at) if is_unreached && text::is_time(at) && at.ms() <= clock::now_ms() => {
+            let reached = client.snapshot_version().await?.min(at);
+            Ok((read(ReadLevel::Snapshot(reached)).await?, false))
         }
         _ => Err(error),
     }
