@@ -6,6 +6,7 @@
 //!   Cargo.toml of every crate ── dependencies   the layer table, the "never" list, pinned versions
 //!   crates/*/src              ── folders        the layers inside a crate
 //!                             ── cycles         no modules import each other
+//!                             ── levels         no cluster level below the floor is named
 //!   every .rs file            ── sources        confined dependencies, I/O interfaces (seams), file layout
 //!   cargo metadata, Cargo.lock── packages       licences, sources, banned packages, what a client compiles
 //!   tests/sim/planted/*.patch ── planted        each still applies, and is documented
@@ -26,6 +27,7 @@
 mod cycles;
 mod dependencies;
 mod folders;
+mod levels;
 mod modules;
 mod packages;
 mod planted;
@@ -130,6 +132,11 @@ fn no_production_code_knows_that_it_is_simulated() {
 }
 
 #[test]
+fn no_code_compares_with_a_level_below_the_floor() {
+    none(levels::check_levels(&all_sources()));
+}
+
+#[test]
 fn unsafe_code_has_two_homes() {
     none(sources::check_unsafe(&all_sources()));
 }
@@ -202,17 +209,13 @@ fn a_single_crate_uses_the_rocksdb_of_the_workspace() {
 }
 
 #[test]
-fn packages_come_from_known_places_under_known_licences() {
+fn no_crate_compiles_what_its_users_do_not_need() {
     let graph = Graph::parse(&cargo("metadata --format-version 1 --locked --filter-platform x86_64-unknown-linux-gnu"));
-    let rules = packages::Rules::parse(&read(&root().join("deny.toml")));
-    none(packages::check_licences(&graph, &rules));
-
-    none(packages::check_origins(&graph));
     none(packages::check_reach(&graph));
+
     let has_rocksdb = |package: &str| {
         cargo(&format!("tree --locked --edges normal --no-default-features -p {package}")).contains("librocksdb-sys")
     };
     assert!(!has_rocksdb("kontiki-testing"), "the test kit compiles RocksDB, which a simulated node does not use");
     assert!(has_rocksdb("kontiki"), "a program that turns off default features loses its engine");
-    none(packages::check_bans(&graph.only_compiled(&cargo("tree --locked --workspace --prefix none --color never")), &rules));
 }

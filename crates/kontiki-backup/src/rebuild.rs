@@ -23,10 +23,7 @@ use futures::future::BoxFuture;
 use kontiki::access::{AccessChange, Grant, Mode, Rules};
 use kontiki::namespace::Namespace;
 use kontiki::offline::Partitioning;
-use kontiki::{
-    Client, ClusterId, Error, ErrorKind, Level, Node, NodeOptions, PartitionId, Secret, SecurityOptions, SettingsChange, Version,
-    key,
-};
+use kontiki::{Client, ClusterId, Error, ErrorKind, Level, Node, PartitionId, Secret, SettingsChange, Version, key};
 use kontiki_types::logins::Logins;
 use kontiki_types::replication::Replication;
 use kontiki_types::{CallError, Read, ReadLevel};
@@ -156,18 +153,16 @@ impl<'a> Rebuild<'a> {
         // Passing a secret makes the new cluster require authentication. The data directory stores nothing derived from the
         // secret, so a throwaway one will do.
         let secret = (plan.rules.head.mode == Mode::Closed).then(Secret::generate).transpose()?;
-        let options = NodeOptions {
-            data_dir: place.node(),
-            cluster_name: plan.cluster_name.clone(),
-            security: SecurityOptions { secret, ..SecurityOptions::default() },
-            partitions: plan.partitions,
-            boundaries: plan.boundaries.clone(),
-            replicas: plan.replication.cluster,
-            level_max: plan.level_max.unwrap_or(Level::NEWEST),
-            ..NodeOptions::default()
-        };
-        let mut builder = Node::builder(&options.data_dir).inherited_boundaries(plan.inherits_cut);
-        *builder.options() = options;
+        let mut builder = Node::builder(place.node())
+            .cluster_name(&plan.cluster_name)
+            .partitions(plan.partitions)
+            .boundaries(&plan.boundaries)
+            .inherited_boundaries(plan.inherits_cut)
+            .replicas(plan.replication.cluster)
+            .level_max(plan.level_max.unwrap_or(Level::NEWEST));
+        if let Some(secret) = secret {
+            builder = builder.secret(secret);
+        }
         let node = builder.start().await?;
         let client = node.client().with_timeout(NODE_TIMEOUT);
         Ok(Self { place, node, client, plan })
@@ -182,7 +177,7 @@ impl<'a> Rebuild<'a> {
         for split_key in split_keys {
             if let Some((namespace, user)) = key::split_internal(split_key)
                 && let Some(client) = targets.known(namespace)
-                && let Err(error) = client.split_at(Bytes::copy_from_slice(user)).await
+                && let Err(error) = client.split_at(user).await
                 // An earlier release may have accepted a split key that breaks appends. The data does not depend on it.
                 && error.kind() != ErrorKind::Invalid
             {
@@ -229,7 +224,7 @@ impl<'a> Rebuild<'a> {
                 continue;
             }
             let first = key::split_internal(&partition.range.start).map_or(&[][..], |(_, user)| user);
-            self.client.advance_clock(Bytes::copy_from_slice(first), above).await?;
+            self.client.advance_clock(first, above).await?;
         }
         sessions::refuse_up_to(&self.node, above).await
     }
@@ -275,14 +270,9 @@ impl<'a> Rebuild<'a> {
 
     /// Gives namespaces their own replication factors. This comes last, because it makes the node split partitions.
     async fn set_namespace_replicas(&self) -> Result<(), Error> {
-        let is_possible = self.plan.level_max.is_none_or(|level| level >= Level::MEMBERSHIP);
         for Namespace { id, name, .. } in self.plan.namespaces.iter().filter(|namespace| namespace.gone_at_ms.is_none()) {
-            match self.plan.replication.namespaces.get(id) {
-                Some(replicas) if is_possible => self.client.set_namespace_replicas(name, Some(*replicas)).await?,
-                Some(replicas) => {
-                    self.plan.reporter.note(format!("{name} had {replicas} replicas, which needs a higher cluster level"))
-                }
-                None => {}
+            if let Some(replicas) = self.plan.replication.namespaces.get(id) {
+                self.client.set_namespace_replicas(name, Some(*replicas)).await?;
             }
         }
         Ok(())

@@ -7,7 +7,6 @@
 //! ```
 
 mod otlp;
-mod otlp_http;
 mod propagator;
 mod queue;
 mod sampling;
@@ -26,7 +25,7 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::failure::Failure;
 use crate::settings::{LogFormat, ServerSettings};
-use crate::text::bare;
+use crate::text::{bare, inert};
 use queue::Queue;
 use sampling::Traces;
 
@@ -40,14 +39,23 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// of traces, if the settings of a `server` name a collector.
 pub fn start(filter: &str, format: LogFormat, never_blocks: bool, server: Option<&ServerSettings>) -> Result<(), Failure> {
     let filter = parse(filter)?;
-    let traces = server.map(otlp::start).transpose()?.flatten();
+    let (traces, untraced) = match server.map_or(Ok(None), otlp::start) {
+        Ok(traces) => (traces, None),
+        Err(why) => (None, Some(why)),
+    };
+
     let queue = if never_blocks { Queue::start(io::stderr(), lost).ok() } else { None };
     let writer = match queue.map(|queue| QUEUE.get_or_init(|| queue)) {
         Some(queue) => BoxMakeWriter::new(move || queue.clone()),
         None => BoxMakeWriter::new(io::stderr),
     };
     let started = subscriber(lines(format, writer, io::stderr().is_terminal()), filter, traces).try_init();
-    started.map_err(|error| Failure::internal(format!("logging could not be started: {error}")))
+    started.map_err(|error| Failure::internal(format!("logging could not be started: {error}")))?;
+
+    if let Some(why) = untraced {
+        tracing::warn!("no traces are sent: {why}");
+    }
+    Ok(())
 }
 
 /// Parses a log filter. The filter always excludes the spans used for tracing, which would otherwise appear as the context of log
@@ -108,9 +116,9 @@ fn lost(lines: u64) {
     tracing::warn!(lines, "a part of this log was lost: standard error was not read fast enough");
 }
 
-/// Prints a note for the user on standard error.
+/// Prints a note for the user on standard error. It cannot control a terminal.
 pub fn say(text: &str) {
-    let line = format!("{text}\n");
+    let line = format!("{}\n", inert(text));
     match QUEUE.get() {
         Some(queue) => queue.push(line.as_bytes()),
         None => {

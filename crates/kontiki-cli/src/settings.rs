@@ -38,7 +38,6 @@ pub use flags::{CredentialArgs, LogFormat, ServerArgs};
 use given::{Given, Source, Sources, one_of};
 pub use local::LocalServer;
 pub use location::TypedLocation;
-pub use otel::TraceExport;
 
 use crate::encoding::Encoding;
 use crate::failure::Failure;
@@ -173,7 +172,7 @@ impl InitialPartitioning {
                 trimmed.join(",")
             )));
         }
-        Ok(Self::At(typed.iter().map(|key| encoding.decode("boundary", key)).collect::<Result<_, _>>()?))
+        Ok(Self::At(typed.iter().map(|key| encoding.decode_key("boundary", key)).collect::<Result<_, _>>()?))
     }
 }
 
@@ -370,9 +369,10 @@ fn with_scheme(address: String, is_tls_only: bool) -> String {
 
 /// Parses a cluster level that this program supports.
 pub fn level(typed: &str) -> Result<Level, String> {
-    let level = amounts::count(typed).ok().map(Level).filter(|level| (Level::FIRST..=Level::NEWEST).contains(level));
-    level
-        .ok_or_else(|| format!("give a level from {} to {}; `kontiki status` shows the present one", Level::FIRST, Level::NEWEST))
+    let level = amounts::count(typed).ok().map(Level).filter(|level| (Level::OLDEST..=Level::NEWEST).contains(level));
+    level.ok_or_else(|| {
+        format!("give a level from {} to {}; `kontiki status` shows the present one", Level::OLDEST, Level::NEWEST)
+    })
 }
 
 fn read<T>(given: Option<Given>, parser: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Failure> {

@@ -21,9 +21,10 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::read::Scan;
 use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reply,
@@ -127,6 +128,24 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Reads from this node's replica at a consistency level. May wait, within `timeout`, until the replica can serve that
     /// level.
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply>;
+
+    /// Like [`Endpoint::read`], for a page of few rows, which may share a stream with other calls. Needs `Level::STREAMED_SCANS`.
+    fn read_short_page(&self, route: Route, level: ReadLevel, scan: Scan, timeout: Duration) -> Answer<ReadReply> {
+        self.read(route, level, Read::Scan(scan), timeout)
+    }
+
+    /// Reads for a transaction, which first waits for its turn on busy keys. Also returns the positions of those `turn_keys`
+    /// whose turns it then holds. Only a leader grants turns.
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        _turn: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        Box::pin(self.read(route, level, read, timeout).map_ok(|reply| (reply, Vec::new())))
+    }
 
     /// Advances the partition's clock to at least `to`, and returns the clock (leader only).
     fn advance_clock(&self, route: Route, to: Version, timeout: Duration) -> Answer<Version>;
@@ -345,6 +364,12 @@ pub trait Endpoint: Send + Sync + 'static {
     #[doc(hidden)]
     fn last_transfer(&self) -> Option<Instant> {
         None
+    }
+
+    /// Asks the connection to the node for a sign of life, which is not a call. Returns for how long none has come.
+    #[doc(hidden)]
+    fn ask_for_sign_of_life(&self) -> Duration {
+        Duration::ZERO
     }
 
     /// Returns whether the node is worth calling now. While the circuit breaker of a remote node is open, the router

@@ -37,6 +37,7 @@ mod session;
 mod stream;
 mod takeover;
 mod token;
+mod turns;
 mod txn;
 mod watch;
 mod write;
@@ -56,6 +57,7 @@ pub(crate) use confirmed::Confirmed;
 pub(crate) use new_watches::EarlyWrites;
 pub(crate) use read::Served;
 pub(crate) use recent::Recent;
+pub(crate) use turns::{Taking, Turns};
 pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;
 
@@ -68,6 +70,7 @@ use self::peers::Peers;
 use self::replaced::Replaced;
 use self::retry::{Action, Pace, decide, may_be_applied};
 use self::session::Sessions;
+use self::turns::BusyKeys;
 use crate::dial::activity::unless_stalled;
 use crate::endpoint::{Answer, Endpoint};
 use crate::options::ClientOptions;
@@ -93,6 +96,7 @@ pub(crate) struct Router {
     pub(crate) sessions: Sessions,
     pub(crate) new_watches: Arc<NewWatches>,
     nearest: Nearest,
+    busy: Arc<BusyKeys>,
     searches: Searches,
     elections: Elections,
     pace: Pace,
@@ -185,6 +189,7 @@ impl Router {
             sessions: Sessions::default(),
             new_watches: Arc::default(),
             nearest: Nearest::default(),
+            busy: Arc::default(),
             searches: Searches::default(),
             elections: Elections::default(),
             pace: Pace::new(options.backoff_min, options.backoff_max, options.retry_budget, options.seed_or_random()),
@@ -256,9 +261,8 @@ impl Router {
                 }
             };
 
-            if view.map.level < Level::ACCESS && call.on_behalf.as_ref().is_some_and(|callers| callers.is_limited()) {
-                // A node that predates access control would ignore the restriction to the user's permissions.
-                Box::pin(self.refresh_and_pause(call, view.generation, "acting as a user needs cluster level 3")).await?;
+            if view.map.level < Level::OLDEST && !call.works_below_floor {
+                Box::pin(self.await_floor(call)).await?;
                 continue;
             }
 
@@ -317,19 +321,22 @@ impl Router {
             time = time.saturating_mul(call.escalation_at(target.node)).min(call.left()).min(call.attempt_max);
         }
 
-        // Send the request. Where this node sees the partition's elections, it need not wait for a deposed leader to time out.
+        // Send the request. An attempt at another node need not wait for a deposed leader to time out.
         call.attempts += 1;
         let answer = call.traced(self, target.partition, target.node, send(time));
-        let result = if aim == Aim::Leader && self.sees_elections(target) {
-            let attempt = limited(call, target.endpoint.as_ref(), time, answer, applies);
-            let result = Box::pin(self.unless_deposed(target, since, attempt)).await;
-            call.may_be_applied |= applies && result.is_err();
-            result.flatten()
-        } else if target.is_relayed {
-            Box::pin(self.supervised(target, limited(call, target.endpoint.as_ref(), time, answer, applies))).await
-        } else {
-            limited(call, target.endpoint.as_ref(), time, answer, applies).await
+        let follows_elections = aim != Aim::Any && self.peers.local() != Some(target.node);
+        let result = match (follows_elections, target.is_relayed) {
+            (true, false) => self.await_leader(call, target, since, time, answer, applies).await,
+            (true, true) => {
+                Box::pin(self.supervised(target, self.await_leader(call, target, since, time, answer, applies))).await
+            }
+            (false, false) => Ok(limited(call, target.endpoint.as_ref(), time, answer, applies).await),
+            (false, true) => {
+                Ok(Box::pin(self.supervised(target, limited(call, target.endpoint.as_ref(), time, answer, applies))).await)
+            }
         };
+        call.may_be_applied |= applies && result.is_err();
+        let result = result.flatten();
 
         match result {
             Ok(answer) => {

@@ -115,18 +115,41 @@ pub enum Command<B> {
     },
 }
 
+/// A pattern for every command that is a batch of steps, which binds the given field.
+macro_rules! of_steps {
+    ($field:ident) => {
+        Self::Steps { $field, .. } | Self::Led { $field, .. } | Self::Raised { $field, .. } | Self::Strict { $field, .. }
+    };
+}
+
 impl<B> Command<B> {
+    /// Returns the steps of a batch of steps. Any other command has none, not even `Writes`.
+    pub fn steps(&self) -> &[Step<B>] {
+        if let of_steps!(steps) = self { steps } else { &[] }
+    }
+
+    /// Like [`Command::steps`], for changing or taking them.
+    pub fn steps_mut(&mut self) -> Option<&mut Vec<Step<B>>> {
+        if let of_steps!(steps) = self { Some(steps) } else { None }
+    }
+
+    /// Returns the leader's wall clock in a batch of writes or steps.
+    pub fn stamp_ms(&self) -> Option<u64> {
+        if let Self::Writes { stamp_ms, .. } | of_steps!(stamp_ms) = self { Some(*stamp_ms) } else { None }
+    }
+
     /// Returns the cluster level that the command requires. No leader proposes the command while the cluster is below that level.
+    /// Below the floor, that leaves the commands of the first release, which are enough to remove members and raise the level.
     pub fn level(&self) -> Level {
         match self {
             Self::Writes { writes, .. } => writes.iter().map(Write::level).max().unwrap_or_default(),
-            Self::Steps { .. } => Level::TRANSACTIONS,
-            Self::Reshape(reshape) if matches!(**reshape, Reshape::Pin { .. }) => Level::PINNED,
-            Self::Reshape(_) => Level::SPLITS,
-            Self::Led { .. } => Level::LEASES,
-            Self::TrackEvictions { .. } | Self::AdoptSession { .. } => Level::HARDENING,
-            Self::Check(_) => Level::REPLICA_CHECKS,
-            Self::Raised { .. } => Level::WRITE_LIMITS,
+            Self::Steps { .. }
+            | Self::Reshape(_)
+            | Self::Led { .. }
+            | Self::TrackEvictions { .. }
+            | Self::AdoptSession { .. }
+            | Self::Check(_)
+            | Self::Raised { .. } => Level::OLDEST,
             Self::Strict { .. } => Level::KEPT_TTLS,
             Self::OpenSession { .. } | Self::AdvanceClock { .. } | Self::SetDescriptor { .. } | Self::AdvanceHorizon { .. } => {
                 Level::FIRST

@@ -85,17 +85,17 @@ pub struct NodeProblems {
     pub backup_ms: u64,
     /// The time of the newest scheduled backup that was found equal to the cluster, or 0.
     pub backup_proven_ms: u64,
-    /// The links to the members that the node has pinged. Older releases report none.
+    /// The links to the members that the node has pinged.
     pub links: BTreeMap<NodeId, PeerLink>,
     /// The age in ms of the latest unplanned elections in which the node has taken part, by partition and term.
     pub elections: BTreeMap<(PartitionId, u64), u64>,
-    /// The time from which the node's certificate should be replaced. Older releases report none.
+    /// The time from which the node's certificate should be replaced.
     pub certificate_due_ms: Option<u64>,
 }
 
 /// What a node's pings show about its link to another member.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerLink {
     /// How long ago the last answered ping was sent, if any was answered. `None` too if the last probe of the link has
@@ -111,6 +111,8 @@ pub struct PeerLink {
     pub blocks_connections: bool,
     /// Whether large pings are lost, although small ones are answered.
     pub drops_large_packets: bool,
+    /// Why one end refuses the other's credentials, if that is what fails the pings or the new connections.
+    pub refusal: Option<String>,
 }
 
 impl NodeProblems {

@@ -38,7 +38,7 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | pass a borrowed key or value | [`copied`] |
+//! | pass a borrowed value | [`copied`] |
 //! | build ordered keys from tuples | [`Key`] |
 //! | read, decide and write atomically | [`Client::update`], [`Client::transact`], [`Transaction::also`] |
 //! | end a transaction with your own error | [`Error::other`], [`Error::downcast_ref`] |
@@ -54,7 +54,7 @@
 //!
 //! The feature `etcd` lets a node serve etcd clients: see [`NodeBuilder::etcd`].
 //!
-//! The feature `aws-lc-rs` makes TLS use rustls's own crypto provider instead of Kontiki's fallback. Enable it unless your
+//! The feature `aws-lc-rs` makes TLS use rustls's own crypto provider instead of Graviola. Enable it unless your
 //! program uses rustls with `ring`.
 //!
 //! The feature `testing`, meant for `dev-dependencies`, adds the module `testing`. It has a node in memory for ordinary
@@ -65,16 +65,12 @@ pub use kontiki_client::{
     Io, Issued, Key, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem, ReplicaCheck, ScanOptions, ScanStream, Secret,
     Seen, StopCheck, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch, copied,
 };
-#[doc(hidden)]
-pub use kontiki_client::{Delivery, Endpoint, Join, Joined};
 pub use kontiki_client::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_server::{
-    AdmissionOptions, EtcdOptions, HistoryOptions, LISTEN_ANYWHERE, LogOptions, LogRetention, Node, NodeBuilder, NodeOptions,
-    RaftOptions, RocksOptions, SecurityOptions, SnapshotOptions, env, offline,
+    AdmissionOptions, EtcdOptions, HistoryOptions, LogOptions, LogRetention, Node, NodeBuilder, RaftOptions, RocksOptions, env,
+    offline,
 };
 pub use kontiki_types::check::{CheckedSpan, Finding};
-#[doc(hidden)]
-pub use kontiki_types::command::Route;
 pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
 pub use kontiki_types::lease::Ttl;
 pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};

@@ -3,8 +3,8 @@
 use std::fs;
 use std::sync::Arc;
 
+use kontiki::Node;
 use kontiki::env::Env;
-use kontiki::{Node, NodeOptions};
 use kontiki_client::Client;
 use kontiki_tests::processes::{DEADLINE, Server};
 use kontiki_tests::program;
@@ -42,15 +42,15 @@ async fn a_restored_or_recovered_node_starts_with_the_level_max_that_it_was_buil
     let recover = "recover --force --from node-1 --to recovered/node-1";
     for (line, folder) in [(restore, "restored"), (recover, "recovered")] {
         let folder = cluster.folder().join(folder);
-        run(&cluster, &format!("{line} --level-max 9")).await.expect_failure(2, &["needs level 10"]);
+        run(&cluster, &format!("{line} --level-max 16")).await.expect_failure(2, &["give a level from 17 to"]);
         assert!(!folder.exists());
-        run(&cluster, &format!("{line} --level-max 10")).await.expect_ok();
-        let mut server = Server::alone(&folder).with("--level-max", "10");
+        run(&cluster, &format!("{line} --level-max 17")).await.expect_ok();
+        let mut server = Server::alone(&folder).with("--level-max", "17");
         server.start();
         server.ready().await.expect("it starts");
         let client = Client::connect([server.addr()]).await.expect("it answers").with_timeout(DEADLINE);
         assert_eq!(client.get("a").await.expect("get").expect("there").value, "1");
-        assert_eq!(client.map().level, Level(10));
+        assert_eq!(client.map().level, Level(17));
         server.stop().await;
     }
 }
@@ -62,8 +62,8 @@ async fn a_backup_whose_versions_are_a_year_ahead_is_restored_above_them() {
     let mut env = Env::production();
     let wall_ms = env.wall_ms.clone();
     env.wall_ms = Arc::new(move || wall_ms() + 365 * 24 * 3_600_000);
-    let options = NodeOptions { data_dir: at("old").into(), listen: "127.0.0.1:0".to_owned(), ..NodeOptions::default() };
-    let node = Node::start_in(env, options).await.expect("starts");
+    let options = Node::builder(at("old")).listen("127.0.0.1:0");
+    let node = options.start_in(env).await.expect("starts");
     let ahead = node.client().with_timeout(DEADLINE).put("key", "value").await.expect("put");
     program::run_at(&[node.addr().to_owned()], &["backup", "--to", &at("full")]).await.expect_ok();
     node.stop().await;

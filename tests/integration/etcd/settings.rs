@@ -13,7 +13,7 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tonic::client::Grpc;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::wire::{Etcd, revision};
@@ -85,16 +85,11 @@ async fn the_limits_are_those_of_the_called_node_and_all_replicas_apply_what_it_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_values_are_imported_and_restored_unless_a_node_is_too_old_for_them() {
-    let held = [RAISED[0], RAISED[1], ("--level-max", "15")];
-    let (from, to, old) = tokio::join!(Fronts::start(1, &RAISED), Fronts::start(1, &[]), Fronts::start(1, &held));
-    for refused in [puts(&old.at[0], 129).await.unwrap_err(), put(&old.at[0], "large", 6_000_000).await.unwrap_err()] {
-        assert!(refused.code() == Code::InvalidArgument && refused.message().contains("the cluster is at 15"), "{refused}");
-    }
+async fn large_values_are_imported_and_restored() {
+    let (from, to) = tokio::join!(Fronts::start(1, &RAISED), Fronts::start(1, &[]));
     put(&from.at[0], "the-large-one", 6_000_000).await.unwrap();
     let import = ["etcd", "import", "--once", "--from", &from.at[0].addr];
     let addrs = to.cluster.addrs();
-    program::run_at(&old.cluster.addrs(), &import).await.expect_failure(2, &["`the-large-one` has 6000013 bytes", "level 15"]);
     program::run_at(&addrs, &import).await.expect_ok();
     assert_eq!(value_bytes(&to.at[0], "the-large-one").await, 6_000_000);
 
@@ -224,7 +219,7 @@ async fn only_the_addresses_for_etcd_take_tls_1_2_and_each_has_its_own_scheme() 
         let secured = free_addr();
         let etcd = EtcdOptions::default().also_listen(format!("https://{secured}"));
         let mut builder = Node::builder(folder.path()).listen("127.0.0.1:0").secret(Secret::from_bytes([1; 32]));
-        builder.options().etcd = if takes_old { etcd } else { etcd.tls13_only() };
+        builder = builder.etcd_options(if takes_old { etcd } else { etcd.tls13_only() });
         let node = builder.etcd("127.0.0.1:0").start().await.unwrap();
         let both = node.etcd_addr().unwrap();
         for (addr, is_for_etcd) in [(both, true), (secured.as_str(), true), (node.addr(), false)] {

@@ -150,7 +150,7 @@ fn write(part: Part, other: &str) -> Write<Bytes> {
 async fn by_client(client: &Client, call: Call, at: Version) -> char {
     let done: Result<(), Error> = match call {
         Call::Get(key) => client.get(key).await.map(drop),
-        Call::BatchGet(a, b) => client.batch_get(vec![a.into(), b.into()], ReadLevel::Linearizable).await.map(drop),
+        Call::BatchGet(a, b) => client.batch_get([a, b], ReadLevel::Linearizable).await.map(drop),
         Call::Scan(start, end) => client.scan(ScanOptions::range(start, end)).map_ok(drop).try_collect().await,
         Call::Changes(start, end) => client.changes(ChangesOptions::after(at).range(start, end)).map_ok(drop).try_collect().await,
         Call::Put(key) => client.put(key, "").await.map(drop),
@@ -256,7 +256,7 @@ impl Wire {
             Call::Clock => Question::Clock(v1::ClockRequest { key: "b/1".into(), route, ..Default::default() }),
             Call::Scan(start, end) => {
                 let scan = v1::ScanRequest { start: start.into(), end: end.into(), route, ..Default::default() };
-                return kv.scan(self.request(scan)).await?.into_inner().map_ok(drop).try_collect().await;
+                Question::Scan(scan)
             }
             Call::Changes(start, end) => {
                 let range = KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_bytes(), end.as_bytes());
@@ -302,6 +302,10 @@ impl Wire {
         match question {
             Question::Validate(_) | Question::Step(_) => unreachable!("see `transactions`"),
             Question::Pinned(_) => unreachable!("see `etcd`"),
+            Question::Scan(message) if !self.in_stream || message.route.is_none() => {
+                kv.scan(self.request(message)).await?.into_inner().map_ok(drop).try_collect().await
+            }
+            question @ Question::Scan(_) => self.streamed(question, Bytes::new()).await,
             question if self.in_stream => self.streamed(question, Bytes::new()).await,
             Question::Get(message) => kv.get(self.request(message)).await.map(drop),
             Question::BatchGet(message) => kv.batch_get(self.request(message)).await.map(drop),

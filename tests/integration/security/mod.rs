@@ -68,8 +68,7 @@ impl Closed {
         let members: Vec<_> = (1..=count).map(|id| (id, free_addr())).collect();
         let builder = |(id, addr): &(u64, String)| {
             let node = Node::builder(folder.path().join(id.to_string())).node_id(*id).listen(addr).members(members.clone());
-            let mut node = node.boundaries(["b/m"]).secret(secret.expose());
-            node.options().balance = false;
+            let node = node.boundaries(["b/m"]).secret(secret.expose()).balance(false);
             tune(node)
         };
         let builders: Vec<_> = members.iter().map(builder).collect();
@@ -124,7 +123,7 @@ fn channel_to(addr: &str, credentials: &Credentials) -> Channel {
 }
 
 /// Polls until `is_so` returns true.
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
     let asking = async {
         while !is_so().await {
             sleep(Duration::from_millis(20)).await;

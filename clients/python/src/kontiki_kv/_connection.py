@@ -4,7 +4,6 @@ import asyncio
 import os
 import random
 import re
-import threading
 from collections.abc import Awaitable, Callable, Iterable
 from copy import copy
 from dataclasses import dataclass, field
@@ -19,8 +18,9 @@ from ._channels import Channels, Method, R
 from ._clock import Timeout, monotonic
 from ._credentials import read_credentials
 from ._outside import note_call
+from ._places import Places
 from ._proto import cluster_pb2, kv_pb2, lease_pb2, namespace_pb2, watch_pb2
-from ._runtime import CallCancelledError, Metadata, Runtime, Signal
+from ._runtime import CallCancelledError, Metadata, Runtime, Signal, Tasks
 from ._values import Tls
 
 ATTEMPT_TIMEOUT = 2.0
@@ -47,6 +47,7 @@ SCAN = Method("Kv/Scan", kv_pb2.ScanResponse, streams=True)
 VALIDATE = Method("Kv/Validate", kv_pb2.ValidateResponse)
 WATCH = Method("Watch/Stream", watch_pb2.WatchResponse, streams=True)
 WRITE = Method("Kv/Write", kv_pb2.WriteResponse)
+_READS = (BATCH_GET, GET, SCAN)
 
 
 def backoff(failures: int) -> float:
@@ -130,9 +131,9 @@ class Process:
 
     runtime: Runtime
     channels: Channels
-    mutex: threading.Lock
     running: dict[str, Signal] = field(default_factory=dict)
     on_close: set[Signal] = field(default_factory=set)
+    reads: Places = field(default_factory=Places)
 
 
 # The finalizers of a parent's channels could hang in the child, so they stay referenced.
@@ -146,7 +147,7 @@ class Connection:
         self.addresses = parse_endpoints(endpoints, tls is not None or token is not None)
         self.node = _random.randrange(len(self.addresses))
         self.metadata: Metadata = ()
-        self.highest_seen = 0
+        self._seen = {0}
         self.is_closed = False
         self._new_runtime, self._credentials = runtime, read_credentials(tls, token)
         self._processes: dict[int, Process] = {}
@@ -158,18 +159,23 @@ class Connection:
             return process
         _inherited.extend(process for pid, process in self._processes.copy().items() if pid != os.getpid())
         runtime = self._new_runtime()
-        process = Process(runtime, Channels(runtime, self.addresses, self._credentials), threading.Lock())
+        process = Process(runtime, Channels(runtime, self.addresses, self._credentials))
         return self._processes.setdefault(os.getpid(), process)
 
     @property
     def runtime(self) -> Runtime:
         return self.process.runtime
 
+    @property
+    def highest_seen(self) -> int:
+        return max(self._seen.copy())
+
     def observe(self, version: int) -> None:
         """Notes a version that later writes must exceed, so that no snapshot has an effect without its cause."""
         if version > self.highest_seen:
-            with self.process.mutex:
-                self.highest_seen = max(version, self.highest_seen)
+            # Each step is atomic, and no thread ever removes the highest version.
+            self._seen.add(version)
+            self._seen.difference_update(sorted(self._seen.copy())[:-1])
 
     def check_usable(self, runtime: Runtime) -> None:
         if self.is_closed:
@@ -189,9 +195,15 @@ class Connection:
         allowance = len(payload) >> 18  # Large writes take longer to replicate.
         timeout = (attempt_timeout or ATTEMPT_TIMEOUT) + allowance
         process, trials, is_trial = self.process, 0, False
-        while (started := monotonic()) < deadline:
+        places = process.reads if isinstance(process.runtime, Tasks) and method in _READS else None
+        while monotonic() < deadline and (places is None or await places.take(deadline)):
+            started, node = monotonic(), node if retries else self.node
             until = min(started + (TRIAL_TIMEOUT if is_trial else timeout), deadline)
-            outcome = await process.runtime.in_worker(partial(self._attempt, process, node, method, payload, until, is_trial))
+            try:
+                outcome = await process.runtime.in_worker(partial(self._attempt, process, node, method, payload, until, is_trial))
+            finally:
+                if places:
+                    places.free()
             note_call(self)
             if not isinstance(outcome, errors.Failure):
                 if retries:

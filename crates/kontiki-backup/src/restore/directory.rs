@@ -76,8 +76,8 @@ impl DirectoryRestore {
     }
 
     /// Uses these split keys instead of the old ones.
-    pub fn boundaries(self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
-        Self { partitioning: Some((1, keys.into_iter().map(Into::into).collect())), ..self }
+    pub fn boundaries(self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
+        Self { partitioning: Some((1, keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect())), ..self }
     }
 
     /// Sets the number of replicas per partition, once the cluster has enough nodes. The default is the old cluster's number.
@@ -103,11 +103,8 @@ impl DirectoryRestore {
     /// Builds the directory.
     pub async fn run(self) -> Result<RestoredDirectory, Error> {
         Location::directory(&self.data).check()?;
-        if let Some(level) = self.level_max.filter(|level| *level < Level::HARDENING) {
-            let needed = Level::HARDENING;
-            return Err(usage(format!(
-                "level_max is {level}, but the new cluster needs level {needed} to reject the sessions of the old one; give at least that"
-            )));
+        if let Some(level) = self.level_max.filter(|level| !(Level::OLDEST..=Level::NEWEST).contains(level)) {
+            return Err(usage(format!("level_max is {level}; give a level from {} to {}", Level::OLDEST, Level::NEWEST)));
         }
 
         let chain = self.restore.open().await?;

@@ -10,7 +10,7 @@ use kontiki_client::{AccessChanged, Client};
 use kontiki_etcd::import::Target;
 use kontiki_types::access::Mode;
 use kontiki_types::namespace::{DEFAULT_NAME, DRAFT_PREFIX, Namespace, NamespaceChange, Selection, check_name};
-use kontiki_types::{Error, ErrorKind, Level, NodeId};
+use kontiki_types::{Error, ErrorKind, NodeId};
 
 use super::replaced::Replaced;
 use super::{Restore, send};
@@ -65,8 +65,7 @@ pub struct RestoredNamespace {
 
 /// Checks that the cluster denies unauthenticated callers access to the keys of pinned (etcd-compatible) namespaces.
 async fn check_protected(client: &Client) -> Result<(), Error> {
-    let level = client.refresh_map().await?.level;
-    if (level >= Level::LOGINS && client.logins().await?.enabled) || client.users().await?.mode == Mode::Closed {
+    if client.logins().await?.enabled || client.users().await?.mode == Mode::Closed {
         return Ok(());
     }
     Err(usage(
@@ -241,7 +240,7 @@ fn outcome(draft: &str, not_removed: Option<ErrorKind>, may_be_done: bool) -> St
 }
 
 /// Selects the named namespace of a backup, or the only one if no name is given.
-fn choose(mut held: Vec<Namespace>, named: Option<&str>) -> Result<Namespace, Error> {
+pub(super) fn choose(mut held: Vec<Namespace>, named: Option<&str>) -> Result<Namespace, Error> {
     let names: Vec<_> = held.iter().take(NAMES_SHOWN_MAX).map(|namespace| namespace.name.as_str()).collect();
     let names = names.join(", ") + if held.len() > NAMES_SHOWN_MAX { ", ..." } else { "" };
     held.retain(|namespace| named.is_none_or(|name| namespace.is_called(name)));

@@ -11,7 +11,7 @@ use crate::values::{amounts, times};
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     after_help = "\
-Run the same command again to resume an interrupted backup in a local directory. A directory is a complete backup once it holds the file MANIFEST. \
+After a failure or an interruption, the same command starts over. A directory is a complete backup once it holds the file MANIFEST. \
 Keep the base of an incremental backup: restoring needs it. Keys attached to a lease are left out; a key with a TTL keeps the \
 time that it had left."
 )]
@@ -68,7 +68,7 @@ pub struct VerifyArgs {
 #[derive(Debug, Args)]
 pub struct ChoiceArgs {
     /// Choose the newest backup at or before this time, among the backups in the location or in its chain: 2026-01-05T02:30:00Z,
-    /// "2026-01-05 03:30+01:00", "1 hour ago", latest, or the name of a backup. A time without a zone is in UTC
+    /// 2026-01-05T03:30:00+01:00, "1 hour ago", latest, or the name of a backup
     #[arg(long, value_name = "TIME", value_parser = times::at)]
     pub at: Option<times::At>,
     /// Choose among the backups of this history, or of the cluster with this id; `kontiki backup list` shows both

@@ -2,26 +2,14 @@
 
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use kontiki::Level;
 use kontiki_backup::Location;
 
 use super::backup::ChoiceArgs;
 use crate::failure::Failure;
-use crate::settings::{self, InitialPartitioning, TypedLocation};
+use crate::settings::{InitialPartitioning, TypedLocation};
 use crate::values::times::At;
-
-/// Parses the `--level-max` of `restore` and `recover`.
-pub fn level_max(typed: &str) -> Result<Level, String> {
-    let level = settings::level(typed)?;
-    let needed = Level::HARDENING;
-    if level < needed {
-        return Err(format!(
-            "the new cluster needs level {needed} to reject the sessions of the old one; give at least {needed}, here and in \
-             the servers' settings"
-        ));
-    }
-    Ok(level)
-}
 
 /// Selects a backup, and the new locations of earlier backups in its chain.
 pub fn source(from: TypedLocation, bases: Vec<TypedLocation>, choice: ChoiceArgs) -> Result<kontiki_backup::Restore, Failure> {
@@ -30,7 +18,7 @@ pub fn source(from: TypedLocation, bases: Vec<TypedLocation>, choice: ChoiceArgs
     let from = match choice.at {
         None => from,
         Some(At::Time(time)) => from.at(time),
-        Some(At::Name(name, time)) => time.into_iter().fold(from.named(name), kontiki_backup::Restore::at),
+        Some(At::Name(name)) => from.named(name),
         Some(At::Latest) => from.latest(),
     };
     bases.into_iter().try_fold(from, |from, base| Ok(from.base(base.location()?)))
@@ -78,6 +66,19 @@ pub struct RestoreInto {
     /// The name of the new namespace.
     pub name: String,
     /// Whether to replace an existing namespace of that name.
+    pub replace: bool,
+}
+
+/// The arguments for restoring the keys under a prefix into a running cluster.
+#[derive(Debug)]
+pub struct RestorePrefix {
+    /// The backup, with the locations of the earlier backups in its chain.
+    pub from: kontiki_backup::Restore,
+    /// Whether the backup is chosen by its time, so that the output must name it.
+    pub is_chosen: bool,
+    /// The prefix.
+    pub prefix: Bytes,
+    /// Whether the cluster may have keys under the prefix.
     pub replace: bool,
 }
 

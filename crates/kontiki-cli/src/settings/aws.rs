@@ -39,14 +39,8 @@ fn location_with(url: &str, variable: Variables<'_>) -> Result<Location, Failure
     {
         return Err(error.into());
     }
-    let complete = Profile::read(variable).and_then(|profile| Ok(Settings { variable, profile }.complete(url)?.location(url)?));
-    complete.or_else(|failure| {
-        // Release 0.1.1 read only the basic settings. If those are valid, a server must still start, so only its backups fail.
-        let variable: Variables<'_> = &|name| variable(name).filter(|_| name != "AWS_DEFAULT_PROFILE");
-        let settings = Settings { variable, profile: Profile::read(variable)? };
-        let endpoint = settings.get(ENDPOINT_VARIABLES).or_else(|| settings.get(&["endpoint_url"]));
-        Ok(settings.basic(endpoint)?.refusing(failure.message).location(url)?)
-    })
+    let settings = Settings { variable, profile: Profile::read(variable)? };
+    Ok(settings.complete(url)?.location(url)?)
 }
 
 struct Settings<'a> {
@@ -79,7 +73,9 @@ impl Settings<'_> {
     fn basic(&self, endpoint: Option<String>) -> Result<S3, Failure> {
         let mut s3 = self.get(REGION).into_iter().fold(self.credentials()?, S3::region);
         if let Some(path) = self.get(&["AWS_CA_BUNDLE", "ca_bundle"]) {
-            s3 = s3.authorities(std::fs::read(path).map_err(|error| Failure::file("reading the file of AWS_CA_BUNDLE", &error))?);
+            s3 = s3.authorities(
+                crate::paths::read_small(path).map_err(|error| Failure::file("reading the file of AWS_CA_BUNDLE", &error))?,
+            );
         }
         let either_case = |name: &str| (self.variable)(name).or_else(|| (self.variable)(&name.to_uppercase()));
         let is_plain = endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));

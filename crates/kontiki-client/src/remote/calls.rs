@@ -16,8 +16,9 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::read::Scan;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     CallError, ClusterId, KeyRange, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Reply,
@@ -118,24 +119,33 @@ impl Endpoint for Remote {
         })
     }
 
+    fn read_short_page(&self, route: Route, level: ReadLevel, scan: Scan, timeout: Duration) -> Answer<ReadReply> {
+        let this = self.clone();
+        Box::pin(async move {
+            match this
+                .ask_for_rows(route.partition, || convert::scan_request(route, &level, &scan).map(Question::Scan), timeout)
+                .await?
+            {
+                Answered::Scan(page) => convert::reply_of_scan(page),
+                _ => Err(wrong_response_type(false)),
+            }
+        })
+    }
+
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         let this = self.clone();
         Box::pin(async move {
             let answered = match read {
-                Read::Get { keys } => this.ask_for_rows(|| this.get_question(route, &level, &keys), timeout).await?,
+                Read::Get { keys } => {
+                    this.ask_for_rows(route.partition, || this.get_question(route, &level, &keys), timeout).await?
+                }
                 Read::Clock => {
                     this.ask(Question::Clock(convert::clock_request(route, &level, Version::ZERO)), timeout, false).await?
                 }
                 // A page is large, so it is fetched with a separate gRPC call. That call is boxed, to keep the futures of gets small.
                 Read::Scan(scan) => {
-                    let mut kv = this.node.kv.clone();
                     let message = convert::scan_request(route, &level, &scan)?;
-                    let request = this.request(message, timeout);
-                    let call = async move {
-                        let mut pages = observe::message(kv.scan(request).await?);
-                        pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
-                    };
-                    return convert::reply_of_scan(Box::pin(this.call(timeout, false, call)).await?);
+                    return convert::reply_of_scan(Box::pin(this.scan_page(message, timeout)).await?);
                 }
                 Read::Changes(changes) => {
                     let ReadLevel::Snapshot(at) = level else {
@@ -157,6 +167,38 @@ impl Endpoint for Remote {
                 Answered::BatchGet(response) => convert::reply_of_batch_get(response),
                 Answered::Clock(response) => convert::reply_of_clock(response),
                 _ => Err(wrong_response_type(false)),
+            }
+        })
+    }
+
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        turn: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        let this = self.clone();
+        Box::pin(async move {
+            let turn = || Some(convert::turn_to(turn.clone()));
+            match read {
+                Read::Get { keys } => {
+                    let request = || convert::batch_get_request(route, &level, &keys);
+                    let question = || Ok(Question::BatchGet(v1::BatchGetRequest { turn: turn(), ..request()? }));
+                    let Answered::BatchGet(mut response) = this.ask_for_rows(route.partition, question, timeout).await? else {
+                        return Err(wrong_response_type(false));
+                    };
+                    let held = std::mem::take(&mut response.turns);
+                    Ok((convert::reply_of_batch_get(response)?, held))
+                }
+                Read::Scan(scan) => {
+                    let message = v1::ScanRequest { turn: turn(), ..convert::scan_request(route, &level, &scan)? };
+                    let page = Box::pin(this.scan_page(message, timeout)).await?;
+                    let held = if page.has_turn { vec![0] } else { Vec::new() };
+                    Ok((convert::reply_of_scan(page)?, held))
+                }
+                Read::Clock | Read::Changes(_) => Ok((this.read(route, level, read, timeout).await?, Vec::new())),
             }
         })
     }
@@ -399,12 +441,20 @@ impl Endpoint for Remote {
         self.node.silence.activity.last_transfer()
     }
 
+    fn ask_for_sign_of_life(&self) -> Duration {
+        self.node.silence.activity.ask_for_sign_of_life()
+    }
+
     fn is_reachable(&self) -> bool {
         self.node.breaker.lock().would_admit(Instant::now())
     }
 }
 
 impl Remote {
+    async fn scan_page(&self, message: v1::ScanRequest, timeout: Duration) -> Result<v1::ScanResponse, CallError> {
+        self.call(timeout, false, self.ask_for_page(message, timeout)).await
+    }
+
     /// Builds a get, or a batch get if there are several keys.
     fn get_question(&self, route: Route, level: &ReadLevel, keys: &[Bytes]) -> Result<Question, Reject> {
         let mut question = match keys {

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use super::confirmed::Confirmed;
+use super::turns::Turns;
 use crate::endpoint::Endpoint;
 
 /// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses a span's last exit as its end
@@ -46,8 +47,12 @@ pub(crate) struct Call {
     pub(super) confirmed: Option<Arc<Confirmed>>,
     /// Whether `confirmed` also applies to followers.
     pub(super) trusts_followers: bool,
-    /// Whether a snapshot read goes to the leader at once if the local follower has not reached its version.
+    /// Set for the reads of a transaction that may take turns on busy keys.
+    pub(super) turns: Option<Arc<Turns>>,
+    /// Whether a snapshot or at-least read goes to the leader at once, unless a local replica has reached its version.
     pub(super) skips_lagging: bool,
+    /// Whether a cluster that has not reached the floor serves the call.
+    pub(super) works_below_floor: bool,
     /// Attempts made so far.
     pub(super) attempts: u32,
     pub(super) pauses: u32,
@@ -84,7 +89,9 @@ impl Call {
             on_behalf: None,
             confirmed: None,
             trusts_followers: false,
+            turns: None,
             skips_lagging: false,
+            works_below_floor: false,
             attempts: 0,
             pauses: 0,
             redirects: 0,
@@ -109,7 +116,12 @@ impl Call {
         Self { confirmed: Some(confirmed), trusts_followers, ..self }
     }
 
-    /// Keeps a snapshot read from waiting for the local follower.
+    /// Makes a read take the turns on its busy keys.
+    pub(crate) fn taking(self, turns: Option<Arc<Turns>>) -> Self {
+        Self { turns, ..self }
+    }
+
+    /// Keeps a snapshot or at-least read from waiting for a follower.
     pub(crate) fn skipping_lagging(self) -> Self {
         Self { skips_lagging: true, ..self }
     }

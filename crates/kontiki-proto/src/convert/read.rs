@@ -117,6 +117,7 @@ pub fn batch_get_request(route: Route, level: &ReadLevel, keys: &[Bytes]) -> Res
     Ok(v1::BatchGetRequest {
         keys,
         level: read_level_to(level),
+        turn: None,
         route: Some(route_to(route)),
         namespace: String::new(),
         namespace_id: space.field(),
@@ -137,6 +138,7 @@ pub fn scan_request(route: Route, level: &ReadLevel, scan: &Scan) -> Result<v1::
         page_bytes_max: scan.bytes_max,
         level: read_level_to(level),
         not_resumable: false,
+        turn: None,
         route: Some(route_to(route)),
         namespace: String::new(),
         namespace_id: space.field(),
@@ -220,7 +222,7 @@ pub fn batch_get_response(from: Answerer, reply: ReadReply) -> Result<v1::BatchG
     let ReadData::Values(values) = reply.data else { return Err(wrong_kind()) };
     let lookup = |value: Option<Row>| Ok(v1::Lookup { row: value.map(row_to).transpose()?, clock: 0 });
     let lookups = values.into_iter().map(lookup).collect::<Result<_, Reject>>()?;
-    Ok(v1::BatchGetResponse { header, lookups })
+    Ok(v1::BatchGetResponse { header, lookups, turns: Vec::new() })
 }
 
 /// Builds the response to a `Scan` that the client routed to one partition.
@@ -229,7 +231,7 @@ pub fn scan_response(from: Answerer, reply: ReadReply) -> Result<v1::ScanRespons
     let ReadData::Page { rows, resume } = reply.data else { return Err(wrong_kind()) };
     let rows = rows.into_iter().map(row_to).collect::<Result<_, _>>()?;
     let resume = resume.as_ref().map(user_key).transpose()?;
-    Ok(v1::ScanResponse { header, rows, resume, snapshot_version: 0 })
+    Ok(v1::ScanResponse { header, rows, resume, snapshot_version: 0, has_turn: false })
 }
 
 /// Builds the response to a `Changes` request that the client routed to one partition.

@@ -23,7 +23,7 @@ use kontiki_storage::system::partitioning::set_reason;
 use kontiki_types::limits::PARTITIONS_MAX;
 use kontiki_types::partitioning::BoundaryReason;
 use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape, merged};
-use kontiki_types::{Bytes, CallError, Descriptor, Fault, Level, NodeId, Op, PartitionId, PartitionMap, Reject, Reply};
+use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, Op, PartitionId, PartitionMap, Reject, Reply};
 use tokio::sync::MutexGuard;
 use tokio::time::sleep;
 
@@ -53,7 +53,7 @@ impl<'a> Repartitioner<'a> {
 
     /// Waits for any split or merge in progress, and checks that the map still contains the descriptors in `seen`.
     async fn turn(&self, seen: &[&Descriptor]) -> Result<(MutexGuard<'a, ()>, Held), CallError> {
-        let turn = self.this.repartitioning.one_at_a_time.lock().await;
+        let turn = self.this.repartitioning.begin_reshape().await;
         let held = self.this.system.read(self.system).await?;
         match seen.iter().find(|seen| held.map.get(seen.id) != Some(seen)) {
             Some(changed) => Err(has_changed(changed.id)),
@@ -90,8 +90,7 @@ impl<'a> Repartitioner<'a> {
         let child = held.partitioning.next.max(above_all).unwrap_or_default();
         let split = Split { epoch: parent.epoch, at, child_is_left, child, first };
         split.halves(parent)?;
-        let records_reasons = self.this.level.allows(Level::FEW_PARTITIONS);
-        self.take_id(child, if records_reasons { reason_records(&held, &split.at, reason) } else { Vec::new() }).await?;
+        self.take_id(child, reason_records(&held, &split.at, reason)).await?;
 
         let reason = reason.name();
         let Reply::Split(halves) = self.step(parent, step(split)).await? else { return Err(mixed_up()) };

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use kontiki_raft::TransportError;
@@ -31,8 +30,6 @@ const LATE_MIN: u32 = 5;
 /// A peer answers promptly if this many pings in a row were in time. Only such a peer's failures are blamed on the network's
 /// configuration, because overload and congestion would delay the pings too.
 const TIMELY_MIN: u32 = 6;
-/// No peer reaches this node if no ping has arrived during this many rounds of its own.
-const UNPINGED_ROUNDS_MIN: u32 = 8;
 /// A peer that runs pings more often than this.
 const HEARD_WITHIN: Duration = Duration::from_secs(3);
 
@@ -76,8 +73,6 @@ impl Default for Pings {
 #[derive(Default)]
 pub(crate) struct KnownPeers {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
-    /// The number of this node's rounds of pings since it was last pinged.
-    unpinged_rounds: AtomicU32,
     pub(super) traffic: Arc<Traffic>,
     pub(crate) foreign: ForeignPings,
 }
@@ -111,6 +106,8 @@ struct Peer {
     condition: Option<Condition>,
     /// Why it does not accept this node's certificate as a node certificate.
     distrust: Option<String>,
+    /// Why credentials were refused, if that has failed the last ping or probe to fail.
+    refusal: Option<String>,
     pings: Pings,
 }
 
@@ -152,6 +149,7 @@ impl Peer {
         let defect = self.defect().filter(|_| !self.is_broken());
         link.blocks_connections = defect == Some(Defect::BlocksConnections);
         link.drops_large_packets = defect == Some(Defect::DropsLargePackets);
+        link.refusal = self.refusal.clone().filter(|_| link.is_broken || link.blocks_connections);
         link
     }
 }
@@ -193,9 +191,8 @@ impl KnownPeers {
         }
     }
 
-    /// Records a ping from a peer. Older releases do not say who they are.
+    /// Records a ping from a peer.
     pub(crate) fn note_pinged(&self, peer: NodeId) {
-        self.unpinged_rounds.store(0, Relaxed);
         if let Some(record) = self.peers.lock().get_mut(&peer).filter(|record| record.is_broken()) {
             record.heard = Some(Instant::now());
         }
@@ -219,6 +216,13 @@ impl KnownPeers {
                 tracing::warn!(by = %peer, "a member does not recognize this node's certificate as a node certificate: {why}");
             }
             record.distrust = why.cloned();
+        }
+    }
+
+    /// Records why credentials were refused in a failed ping or probe, or `None` if it failed for another reason.
+    pub(crate) fn note_refusal(&self, peer: NodeId, why: Option<String>) {
+        if let Some(record) = self.peers.lock().get_mut(&peer) {
+            record.refusal = why;
         }
     }
 
@@ -269,16 +273,12 @@ impl KnownPeers {
         self.peers_that(|record| record.is_broken() || record.defect().is_some())
     }
 
-    /// Ends a round of pings, and returns what is known of the links between all nodes. `own` is this node.
-    pub(crate) fn end_round(&self, own: NodeId) -> Connectivity {
-        let unpinged_rounds = self.unpinged_rounds.fetch_add(1, Relaxed) + 1;
-        // Older releases do not report that they fail to reach this node, but their pings are missing.
-        let missed = (unpinged_rounds >= UNPINGED_ROUNDS_MIN).then_some(own);
-
+    /// Returns what is known of the links between all nodes. `own` is this node.
+    pub(crate) fn connectivity(&self, own: NodeId) -> Connectivity {
         let unreached = BTreeSet::from_iter(self.unreached());
         let peers = self.peers.lock();
         let prompt = peers.iter().filter(|(_, record)| record.is_prompt());
-        let reports = prompt.map(|(peer, record)| (*peer, record.unreached.iter().copied().chain(missed).collect()));
+        let reports = prompt.map(|(peer, record)| (*peer, record.unreached.clone()));
         Connectivity(reports.chain([(own, unreached)]).collect())
     }
 
@@ -383,6 +383,21 @@ mod tests {
             sustained_ms.push(peers.sustained_round_trips_us().get(&PEER).map(|us| us / 1000));
         }
         assert_eq!(sustained_ms, [None, None, Some(1), None, None, None, Some(70)]);
+    }
+
+    #[test]
+    fn a_refusal_is_reported_while_it_fails_the_link() {
+        let peers = KnownPeers::default();
+        let note = |answered| peers.note(PEER, Instant::now(), answered, REQUEST_TIMEOUT);
+        let refusal = || peers.report()[&PEER].refusal.clone();
+        for _ in 0..FAILURES_MIN {
+            note(Err(TransportError::Unreachable("x".into())));
+            peers.note_refusal(PEER, Some("not trusted".into()));
+        }
+        assert_eq!(refusal().as_deref(), Some("not trusted"));
+
+        note(Ok(()));
+        assert_eq!(refusal(), None);
     }
 
     #[test]

@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout};
 pub(crate) use self::counts::{Counts, Kind, Limit};
 use self::rate::Rate;
 use self::shares::{Charge, Entry, Shares};
-use super::usage::INCOMPLETE;
+use super::usage::is_incomplete;
 
 /// A read uses one unit of its rate quota per this many bytes.
 const READ_UNIT_BYTES: u64 = 4096;
@@ -245,7 +245,7 @@ impl Tenants {
     pub(crate) fn hear_counts(&self, total: &Usages) {
         for (id, tenant) in &mut self.state.lock().all {
             let total = total.get(id).copied().unwrap_or_default();
-            tenant.incomplete_since = (total.load_us == INCOMPLETE).then(|| tenant.incomplete_since.unwrap_or_else(Instant::now));
+            tenant.incomplete_since = is_incomplete(&total).then(|| tenant.incomplete_since.unwrap_or_else(Instant::now));
             if !tenant.awaits_count() {
                 tenant.bytes = total.bytes;
             }
@@ -333,7 +333,10 @@ impl Ticket<'_> {
                 let bytes = rows.iter().flatten().map(size).sum();
                 (if bytes > rows_bytes_max { 0 } else { bytes }, None)
             }
-            ReadData::Page { rows, .. } => (rows.iter().map(size).sum(), Some(rows.len())),
+            ReadData::Page { rows, .. } => {
+                let bytes = rows.iter().map(size).sum();
+                (if bytes > rows_bytes_max { 0 } else { bytes }, Some(rows.len()))
+            }
             ReadData::Changes { changes, .. } => {
                 let sizes = changes.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, |value| value.len()));
                 (sizes.sum(), Some(changes.len()))

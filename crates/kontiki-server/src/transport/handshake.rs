@@ -115,7 +115,7 @@ impl Acceptor {
 
 /// Wraps `dial` with TLS, if the node has credentials. All of a node's calls and messages use the result.
 pub(crate) fn secured(dial: &Arc<dyn Dial>, access: &Arc<Access>, is_tls_only: bool) -> Arc<dyn Dial> {
-    match access.guard.clone() {
+    match access.guard().cloned() {
         Some(guard) => {
             Arc::new(Secured { dial: dial.clone(), guard, access: access.clone(), is_tls_only, plain: Arc::default() })
         }
@@ -135,6 +135,10 @@ struct Secured {
 }
 
 impl Dial for Secured {
+    fn process_label(&self) -> String {
+        self.dial.process_label()
+    }
+
     fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
         self.dial.guard(credentials)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_server::{Node, NodeOptions};
+use kontiki_server::Node;
 use kontiki_types::ReadLevel;
 use kontiki_types::namespace::QuotaChange;
 
@@ -28,7 +28,6 @@ const FORBIDDEN: [&str; 17] = [
     "kilobytes",
     "percent",
 ];
-const OLD: &str = "Old name of ";
 
 /// One metric: its type, its help text, and its samples.
 #[derive(Debug, Default)]
@@ -122,18 +121,13 @@ fn hold_the_conventions(name: &str, metric: &Metric) {
 async fn all_metrics_hold_the_conventions_and_old_names_say_what_they_are_called_now() {
     let root = tempfile::tempdir().expect("a folder");
     let http = free_addrs(1).remove(0);
-    let options = NodeOptions {
-        data_dir: root.path().join("node"),
-        listen: "127.0.0.1:0".to_owned(),
-        http_listen: Some(http.clone()),
-        ..NodeOptions::default()
-    };
-    let node = Node::start(options).await.expect("starts");
+    let options = Node::builder(root.path().join("node")).listen("127.0.0.1:0").http(http.clone());
+    let node = options.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     // Connect over gRPC, so that the gRPC metrics get samples too.
     let client = kontiki_client::Client::connect([node.addr()]).await.expect("connects");
     client.put("k", "v").await.expect("written");
-    client.batch_get(vec!["k".into()], ReadLevel::Linearizable).await.expect("read");
+    client.batch_get(["k"], ReadLevel::Linearizable).await.expect("read");
     // The namespace metrics have samples only after a namespace has been created.
     let team = client.with_timeout(PATIENCE).create_namespace("team", QuotaChange::default()).await.expect("created");
     team.put("k", "v").await.expect("written");
@@ -144,15 +138,8 @@ async fn all_metrics_hold_the_conventions_and_old_names_say_what_they_are_called
     assert!(metrics.len() > 30, "{text}");
     for (name, metric) in &metrics {
         hold_the_format(name, metric);
-        assert!(metric.kind != "histogram" || !metric.rows.is_empty(), "{name} is not checked: make this test use it");
-    }
-    let (old, new): (Vec<_>, Vec<_>) = metrics.iter().partition(|(_, metric)| metric.help.starts_with(OLD));
-    for (name, metric) in &new {
         hold_the_conventions(name, metric);
-    }
-    for (name, metric) in old {
-        let now = metric.help.strip_prefix(OLD).expect("the new name").trim_end_matches('.');
-        assert!(new.iter().any(|(known, _)| *known == now), "{name} is called {now} now, which is not there");
+        assert!(metric.kind != "histogram" || !metric.rows.is_empty(), "{name} is not checked: make this test use it");
     }
 
     let accept = "Accept: application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.2\r\n";

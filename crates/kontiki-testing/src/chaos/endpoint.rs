@@ -15,14 +15,16 @@ use kontiki_types::command::Route;
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::read::Scan;
 use kontiki_types::report::CallReport;
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::txn::{Branch, ReadRange, StepReply, Txn, TxnStatus, TxnStep};
+use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
     Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
     Reply, Retry, SessionId, Version, Write, WriteReply, pinned,
 };
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::describe::Request;
@@ -89,6 +91,39 @@ impl Endpoint for Faulty {
 
     fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
         self.send(self.injector.begin_read(&read), read, move |inner, read| inner.read(route, level, read, timeout))
+    }
+
+    fn read_short_page(&self, route: Route, level: ReadLevel, scan: Scan, timeout: Duration) -> Answer<ReadReply> {
+        self.read(route, level, Read::Scan(scan), timeout)
+    }
+
+    fn read_in_turn(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        turn: TurnRequest,
+        timeout: Duration,
+    ) -> Answer<(ReadReply, Vec<u32>)> {
+        if turn.ends {
+            return self.inner.read_in_turn(route, level, read, turn, timeout);
+        }
+
+        // To the injector, this is a read like any other.
+        let held = Arc::new(Mutex::new(Vec::new()));
+        let granted = Arc::clone(&held);
+        let reply = self.send(self.injector.begin_read(&read), read, move |inner, read| {
+            let answer = inner.read_in_turn(route, level, read, turn, timeout);
+            Box::pin(async move {
+                let (reply, positions) = answer.await?;
+                *granted.lock() = positions;
+                Ok(reply)
+            })
+        });
+        Box::pin(async move {
+            let reply = reply.await?;
+            Ok((reply, std::mem::take(&mut *held.lock())))
+        })
     }
 
     fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
@@ -170,6 +205,7 @@ impl Endpoint for Faulty {
         fn cluster_level() -> Option<Level>;
         fn contact() -> Contact;
         fn last_transfer() -> Option<Instant>;
+        fn ask_for_sign_of_life() -> Duration;
         fn is_reachable() -> bool;
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::GRANT_PREFIX_BYTES_MAX;
 use crate::namespace::Namespaces;
-use crate::{KeyRange, Level, NamespaceId, Reject, key};
+use crate::{KeyRange, NamespaceId, Reject, key};
 
 /// What a grant allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -50,8 +50,8 @@ impl Right {
 
     /// Returns a grant of this right on the keys that start with `prefix` in the namespace `default`. Use [`Grant::within`] to
     /// select another namespace.
-    pub fn on_prefix(self, prefix: impl Into<Bytes>) -> Grant {
-        let prefix = prefix.into();
+    pub fn on_prefix(self, prefix: impl AsRef<[u8]>) -> Grant {
+        let prefix = Bytes::copy_from_slice(prefix.as_ref());
         // An empty prefix, for example from an unset variable, must not grant a whole namespace. It is therefore mapped to the
         // system namespace, where every grant is rejected.
         let namespace = if prefix.is_empty() { NamespaceId::SYSTEM } else { NamespaceId::DEFAULT };
@@ -90,25 +90,18 @@ impl Grant {
         self.scope.as_ref().map(|(_, prefix)| prefix)
     }
 
-    /// Returns the cluster level that the grant requires.
-    pub fn level(&self) -> Level {
-        match &self.scope {
-            Some((namespace, prefix)) if *namespace != NamespaceId::DEFAULT || prefix.is_empty() => Level::NAMESPACES,
-            _ => Level::ACCESS,
-        }
+    /// Returns the grant's namespace, unless the grant is on the whole store, or on a prefix in `default`, which is implied.
+    pub fn named_namespace(&self) -> Option<NamespaceId> {
+        self.scope.as_ref().filter(|(id, prefix)| *id != NamespaceId::DEFAULT || prefix.is_empty()).map(|(id, _)| *id)
     }
 
     /// Describes the grant in words. The namespace appears by its name in `table`, or by id if it is not there.
     pub fn described(&self, table: &Namespaces) -> String {
         let Some((id, prefix)) = &self.scope else { return self.right.to_string() };
         // The prefix is not truncated, because two long prefixes must be distinguishable in the audit log.
-        let keys = match std::str::from_utf8(prefix) {
-            Ok("") => String::new(),
-            Ok(text) => format!(" on `{}`", text.escape_debug()),
-            Err(_) => format!(" on `{}`", prefix.escape_ascii()),
-        };
+        let keys = if prefix.is_empty() { String::new() } else { format!(" on `{}`", key::escape(prefix)) };
         match table.get(*id) {
-            _ if self.level() == Level::ACCESS => format!("{}{keys}", self.right),
+            _ if self.named_namespace().is_none() => format!("{}{keys}", self.right),
             Some(namespace) => format!("{}{keys} in {}", self.right, namespace.name),
             None => format!("{}{keys} in {id}", self.right),
         }

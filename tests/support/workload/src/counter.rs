@@ -4,7 +4,7 @@
 
 use kontiki_checker::history::{Call, Outcome, Reply};
 use kontiki_client::WriteBatch;
-use kontiki_types::{Error, ErrorKind, Level, OpResult, Version};
+use kontiki_types::{Error, ErrorKind, OpResult, Version};
 
 use crate::{Caller, failed_read, failed_write};
 
@@ -19,9 +19,7 @@ pub async fn run(mut caller: impl Caller) {
         let fine = if caller.chance(1, 4) {
             count(&caller, &key).await
         } else {
-            // If the cluster level (feature version) is too low for atomic adds, an add waits and then fails without effect. The
-            // first increment is an add regardless, because that refreshes the client's cached level.
-            let adds = increments == 0 || (increments.is_multiple_of(2) && caller.client().map().level >= Level::COUNTERS);
+            let adds = increments.is_multiple_of(2);
             increments += 1;
             increment(&caller, &key, adds).await
         };
@@ -76,7 +74,7 @@ pub async fn count(caller: &impl Caller, key: &str) -> bool {
 }
 
 async fn read(caller: &impl Caller, key: &str) -> Result<(u64, Version), Error> {
-    let Some(row) = caller.client().get(key.to_owned()).await? else { return Ok((0, Version::ZERO)) };
+    let Some(row) = caller.client().get(key).await? else { return Ok((0, Version::ZERO)) };
     let text = String::from_utf8_lossy(&row.value).into_owned();
     let number = text.parse().unwrap_or_else(|_| {
         caller.violated(format!("the counter {key} holds `{text}`, which no caller wrote"));
@@ -86,7 +84,7 @@ async fn read(caller: &impl Caller, key: &str) -> Result<(u64, Version), Error> 
 }
 
 fn set(key: &str, number: u64, version: Version) -> WriteBatch {
-    WriteBatch::new().if_version(key.to_owned(), version).put(key.to_owned(), number.to_string())
+    WriteBatch::new().if_version(key, version).put(key, number.to_string())
 }
 
 async fn increment(caller: &impl Caller, key: &str, adds: bool) -> bool {
@@ -98,7 +96,7 @@ async fn increment(caller: &impl Caller, key: &str, adds: bool) -> bool {
 }
 
 async fn add(caller: &impl Caller, key: &str) -> Outcome {
-    let wrong = match caller.client().write(WriteBatch::new().add(key.to_owned(), 1_i64)).await {
+    let wrong = match caller.client().write(WriteBatch::new().add(key, 1_i64)).await {
         Ok(reply) => match reply.results.first().and_then(OpResult::number).map(u64::try_from) {
             Some(Ok(number)) => return Outcome::Ok { reply: Reply::Number(number), version: Some(reply.version.0) },
             _ => format!("an add to the counter {key} returned {:?}", reply.results),

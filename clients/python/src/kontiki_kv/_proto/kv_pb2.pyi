@@ -122,26 +122,46 @@ class GetResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., row: _Optional[_Union[Row, _Mapping]] = ...) -> None: ...
 
 class BatchGetRequest(_message.Message):
-    __slots__ = ("keys", "level", "route", "namespace", "namespace_id")
+    __slots__ = ("keys", "level", "turn", "route", "namespace", "namespace_id")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    TURN_FIELD_NUMBER: _ClassVar[int]
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     level: ReadLevel
+    turn: Turn
     route: Route
     namespace: str
     namespace_id: int
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., turn: _Optional[_Union[Turn, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+
+class Turn(_message.Message):
+    __slots__ = ("transaction", "run", "age_us", "contended", "holds_others", "ends")
+    TRANSACTION_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    AGE_US_FIELD_NUMBER: _ClassVar[int]
+    CONTENDED_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_OTHERS_FIELD_NUMBER: _ClassVar[int]
+    ENDS_FIELD_NUMBER: _ClassVar[int]
+    transaction: int
+    run: int
+    age_us: int
+    contended: _containers.RepeatedScalarFieldContainer[int]
+    holds_others: bool
+    ends: bool
+    def __init__(self, transaction: _Optional[int] = ..., run: _Optional[int] = ..., age_us: _Optional[int] = ..., contended: _Optional[_Iterable[int]] = ..., holds_others: bool = ..., ends: bool = ...) -> None: ...
 
 class BatchGetResponse(_message.Message):
-    __slots__ = ("header", "lookups")
+    __slots__ = ("header", "lookups", "turns")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     LOOKUPS_FIELD_NUMBER: _ClassVar[int]
+    TURNS_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     lookups: _containers.RepeatedCompositeFieldContainer[Lookup]
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., lookups: _Optional[_Iterable[_Union[Lookup, _Mapping]]] = ...) -> None: ...
+    turns: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., lookups: _Optional[_Iterable[_Union[Lookup, _Mapping]]] = ..., turns: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Lookup(_message.Message):
     __slots__ = ("row", "clock")
@@ -246,7 +266,7 @@ class DeletePrefixResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., deleted: _Optional[int] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("start", "end", "prefix", "reverse", "keys_only", "limit", "page_bytes_max", "level", "not_resumable", "route", "namespace", "namespace_id")
+    __slots__ = ("start", "end", "prefix", "reverse", "keys_only", "limit", "page_bytes_max", "level", "not_resumable", "turn", "route", "namespace", "namespace_id")
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -256,6 +276,7 @@ class ScanRequest(_message.Message):
     PAGE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     NOT_RESUMABLE_FIELD_NUMBER: _ClassVar[int]
+    TURN_FIELD_NUMBER: _ClassVar[int]
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -268,22 +289,25 @@ class ScanRequest(_message.Message):
     page_bytes_max: int
     level: ReadLevel
     not_resumable: bool
+    turn: Turn
     route: Route
     namespace: str
     namespace_id: int
-    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., page_bytes_max: _Optional[int] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., not_resumable: bool = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., page_bytes_max: _Optional[int] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., not_resumable: bool = ..., turn: _Optional[_Union[Turn, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ("header", "rows", "resume", "snapshot_version")
+    __slots__ = ("header", "rows", "resume", "snapshot_version", "has_turn")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     RESUME_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_VERSION_FIELD_NUMBER: _ClassVar[int]
+    HAS_TURN_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     rows: _containers.RepeatedCompositeFieldContainer[Row]
     resume: bytes
     snapshot_version: int
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., rows: _Optional[_Iterable[_Union[Row, _Mapping]]] = ..., resume: _Optional[bytes] = ..., snapshot_version: _Optional[int] = ...) -> None: ...
+    has_turn: bool
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., rows: _Optional[_Iterable[_Union[Row, _Mapping]]] = ..., resume: _Optional[bytes] = ..., snapshot_version: _Optional[int] = ..., has_turn: bool = ...) -> None: ...
 
 class ChangesRequest(_message.Message):
     __slots__ = ("start", "end", "after_version", "snapshot_version", "page_rows_max", "page_bytes_max", "route", "namespace", "namespace_id")
@@ -708,7 +732,7 @@ class StreamRequest(_message.Message):
     def __init__(self, calls: _Optional[_Iterable[_Union[StreamCall, _Mapping]]] = ...) -> None: ...
 
 class StreamCall(_message.Message):
-    __slots__ = ("id", "timeout_ms", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "on_behalf", "traceparent")
+    __slots__ = ("id", "timeout_ms", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "scan", "on_behalf", "traceparent")
     ID_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
@@ -720,6 +744,7 @@ class StreamCall(_message.Message):
     VALIDATE_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
+    SCAN_FIELD_NUMBER: _ClassVar[int]
     ON_BEHALF_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     id: int
@@ -733,9 +758,10 @@ class StreamCall(_message.Message):
     validate: ValidateRequest
     step: StepRequest
     pinned: PinnedRequest
+    scan: ScanRequest
     on_behalf: bytes
     traceparent: str
-    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., write: _Optional[_Union[WriteRequest, _Mapping]] = ..., clock: _Optional[_Union[ClockRequest, _Mapping]] = ..., validate: _Optional[_Union[ValidateRequest, _Mapping]] = ..., step: _Optional[_Union[StepRequest, _Mapping]] = ..., pinned: _Optional[_Union[PinnedRequest, _Mapping]] = ..., on_behalf: _Optional[bytes] = ..., traceparent: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., write: _Optional[_Union[WriteRequest, _Mapping]] = ..., clock: _Optional[_Union[ClockRequest, _Mapping]] = ..., validate: _Optional[_Union[ValidateRequest, _Mapping]] = ..., step: _Optional[_Union[StepRequest, _Mapping]] = ..., pinned: _Optional[_Union[PinnedRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., on_behalf: _Optional[bytes] = ..., traceparent: _Optional[str] = ...) -> None: ...
 
 class StreamResponse(_message.Message):
     __slots__ = ("answers",)
@@ -744,7 +770,7 @@ class StreamResponse(_message.Message):
     def __init__(self, answers: _Optional[_Iterable[_Union[StreamAnswer, _Mapping]]] = ...) -> None: ...
 
 class StreamAnswer(_message.Message):
-    __slots__ = ("id", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "failure")
+    __slots__ = ("id", "get", "batch_get", "put", "delete", "write", "clock", "validate", "step", "pinned", "scan", "failure")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     BATCH_GET_FIELD_NUMBER: _ClassVar[int]
@@ -755,6 +781,7 @@ class StreamAnswer(_message.Message):
     VALIDATE_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
+    SCAN_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetResponse
@@ -766,8 +793,9 @@ class StreamAnswer(_message.Message):
     validate: ValidateResponse
     step: StepResponse
     pinned: PinnedResponse
+    scan: ScanResponse
     failure: Failure
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., write: _Optional[_Union[WriteResponse, _Mapping]] = ..., clock: _Optional[_Union[ClockResponse, _Mapping]] = ..., validate: _Optional[_Union[ValidateResponse, _Mapping]] = ..., step: _Optional[_Union[StepResponse, _Mapping]] = ..., pinned: _Optional[_Union[PinnedResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., write: _Optional[_Union[WriteResponse, _Mapping]] = ..., clock: _Optional[_Union[ClockResponse, _Mapping]] = ..., validate: _Optional[_Union[ValidateResponse, _Mapping]] = ..., step: _Optional[_Union[StepResponse, _Mapping]] = ..., pinned: _Optional[_Union[PinnedResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
 
 class Failure(_message.Message):
     __slots__ = ("code", "message", "details")

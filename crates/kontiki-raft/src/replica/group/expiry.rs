@@ -2,9 +2,10 @@
 //! that depend on that clock: lease renewals, and the expiry of leases and of keys with a TTL.
 
 use kontiki_storage::locks::Locks;
+use kontiki_storage::machine::Weight;
 use kontiki_types::lease::{EndStep, LeaseId};
 use kontiki_types::txn::{Spans, Step, StepReply};
-use kontiki_types::{CallError, Epoch, Level, Reply, Version};
+use kontiki_types::{CallError, Epoch, Reply, Version};
 use tokio::time::{Duration, Instant, timeout};
 
 use super::{Group, unexpected};
@@ -74,12 +75,12 @@ impl Group {
     /// because the grant that follows either fails in the same way or creates a lease without a version, which is also valid.
     pub(super) async fn track_grants(&self) {
         let own = self.descriptor();
-        if !self.shared().proposer.allows(Level::CATCH_UP) || own.is_pinned() || self.reader().ends().lock().tracks_grants() {
+        if own.is_pinned() || self.reader().ends().lock().tracks_grants() {
             return;
         }
         let Ok(timestamp) = self.inner.lease_time.timestamp().await else { return };
         let step = Step::Ends(own.epoch, Box::new(EndStep::TrackGrants));
-        let _ = self.shared().proposer.step(step, Version::ZERO, Some(timestamp), None).await;
+        let _ = self.shared().proposer.step(step, Weight::default(), Version::ZERO, Some(timestamp), None).await;
     }
 
     /// Delays new transactions on expiring keys, and waits briefly for existing locks on those keys. Otherwise, overlapping

@@ -22,7 +22,7 @@ use futures::future::join_all;
 use kontiki_client::{Client, ClientOptions, Dial, Endpoint};
 use kontiki_raft::Members as _;
 use kontiki_types::problem::{Problem, Severity, code};
-use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionId, PartitionMap};
+use kontiki_types::{CallError, ClusterId, NodeId, PartitionId, PartitionMap};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -125,7 +125,7 @@ pub(crate) async fn keep_members(
         let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != own.node());
         let others: Vec<_> = others.map(|info| (info.id, info.addr.clone())).collect();
         let has_news = others.iter().any(|other| !kept.contains(other) && !own.identity().members.contains(other));
-        if has_news && own.level.allows(Level::BATCHED) && !standing.is_excluded() {
+        if has_news && !standing.is_excluded() {
             let Some(dir) = disk.dir() else { return };
             match disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
                 Ok(Ok(stored)) => kept = stored,
@@ -252,7 +252,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::{Node, NodeOptions};
+    use crate::Node;
 
     #[test]
     fn each_member_is_asked_first_in_its_turn() {
@@ -314,9 +314,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn nobody_believes_the_map_of_another_cluster() {
         let folder = tempfile::tempdir().expect("a folder");
-        let options =
-            NodeOptions { data_dir: folder.path().join("other"), listen: "127.0.0.1:0".to_owned(), ..NodeOptions::default() };
-        let other = Node::start(options).await.expect("starts");
+        let options = Node::builder(folder.path().join("other")).listen("127.0.0.1:0");
+        let other = options.start().await.expect("starts");
         other.ready(Duration::from_secs(30)).await.expect("ready");
         let addr = other.addr();
         let dial: Arc<dyn Dial> = Arc::new(TcpDial);

@@ -63,14 +63,14 @@ async fn lookups(
     };
     loop {
         let before = client.map();
-        let Seen { value: rows, token, age_ms } = client.batch_get_with(keys.clone(), level.clone()).await?;
+        let seen = client.batch_get_with(&keys, level.clone()).await?;
         let after = client.map();
         let found = homes(&before);
         if Arc::ptr_eq(&before, &after) || found == homes(&after) {
-            let clocks = found.into_iter().map(|home| home.map_or(0, |(partition, _)| token.at(partition).0));
-            let value =
-                rows.into_iter().zip(clocks).map(|(row, clock)| v1::Lookup { row: row.map(convert::user_row), clock }).collect();
-            return Ok(Seen { value, token, age_ms });
+            let clocks: Vec<_> =
+                found.into_iter().map(|home| home.map_or(0, |(partition, _)| seen.token.at(partition).0)).collect();
+            let lookup = |(row, clock): (Option<_>, _)| v1::Lookup { row: row.map(convert::user_row), clock };
+            return Ok(seen.map(|rows| rows.into_iter().zip(clocks).map(lookup).collect()));
         }
     }
 }
@@ -96,6 +96,7 @@ impl KvService {
             Some(Question::Validate(request)) => self.answer_validate(request, time).await.map(Answer::Validate),
             Some(Question::Step(request)) => self.answer_step(request, time).await.map(Answer::Step),
             Some(Question::Pinned(request)) => self.answer_pinned(request, time).await.map(Answer::Pinned),
+            Some(Question::Scan(request)) => Box::pin(self.answer_scan(request, time)).await.map(Answer::Scan),
             None => Err(failed(Reject::invalid(
                 "the call has no request that this node knows; give it one of get, batch_get, put, delete, write, clock, validate",
             ))),
@@ -131,7 +132,13 @@ impl KvService {
             if request.route.is_some() {
                 let route = route_of(request.route)?;
                 let follower = self.follower_for(route, request.level.as_ref());
+                let turn = request.turn.take().map(convert::turn).transpose().map_err(failed)?;
                 let (level, read) = convert::read_of_batch_get(request).map_err(failed)?.body;
+                if let Some(turn) = turn.filter(|_| follower.is_none()) {
+                    let (reply, turns) = self.local.read_in_turn(route, level, read, turn, time).await.map_err(failed)?;
+                    let response = convert::batch_get_response(self.answerer(route), reply).map_err(failed)?;
+                    return Ok(v1::BatchGetResponse { turns, ..response });
+                }
                 let reply = follower.as_ref().unwrap_or(&self.local).read(route, level, read, time).await.map_err(failed)?;
                 return convert::batch_get_response(self.answerer(route), reply).map_err(failed);
             }
@@ -139,7 +146,15 @@ impl KvService {
             let (client, _place) = self.forward(space, time)?;
             let seen = Box::pin(lookups(&client, space.id(), request.keys, level)).await.map_err(client_failed)?;
             let header = Some(header_with_token(self.local.this().node, &seen.token, seen.age_ms));
-            Ok(v1::BatchGetResponse { header, lookups: seen.value })
+            Ok(v1::BatchGetResponse { header, lookups: seen.value, turns: Vec::new() })
+        })
+        .await
+    }
+
+    async fn answer_scan(&self, mut request: v1::ScanRequest, time: Duration) -> Result<v1::ScanResponse, Status> {
+        self.count("Kv/Scan", async {
+            self.space(&mut request)?;
+            self.scan_page(request, time).await
         })
         .await
     }
