@@ -6,6 +6,7 @@
 //!   logged      the logs in `data` have every command among their unapplied entries             `make test-all`
 //!   recipes     the tables and queues in `data`                                                 `make test-all`
 //!   upgrade     three nodes of the released program, under load, to the current one, and back   `make upgrade`
+//!   upgrade_queue  workers with the released library hand their queue to current ones           `make upgrade`
 //!   closing     enabling TLS and authentication under load, and back; also from a release       both
 //!   floor       clusters of older releases, stopped as a whole or refused node by node          `make drill NAME=floor`
 //!   keep        writes a new folder in `data`                                                   by hand
@@ -30,6 +31,7 @@ mod recipes;
 mod sample;
 mod tokens;
 mod upgrade;
+mod upgrade_queue;
 
 use std::path::PathBuf;
 

@@ -15,9 +15,9 @@ use futures::future::try_join_all;
 use kontiki_client::WriteBatch;
 use kontiki_types::{Error, ErrorKind, Row};
 use tokio::sync::SemaphorePermit;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::context::{Context, lease_lost};
+use super::context::Context;
 use super::io;
 use super::job::{Attempt, Job, JobError, RETURNED_TOO_LATE};
 use super::policy::JobFailure;
@@ -27,7 +27,6 @@ use crate::panics;
 
 /// A batch that cannot be written for this long fails its attempt, for example because one of its partitions stays down.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(60);
-const FULL_RETRY_AFTER: Duration = Duration::from_secs(5);
 const LOST: &str = "the worker crashed or lost its lease while it ran the job";
 
 /// A job whose row records an attempt by this worker.
@@ -69,8 +68,8 @@ async fn settle(
     attempt: &Attempt,
     result: Result<WriteBatch, JobFailure>,
 ) -> Result<(), Error> {
-    let is_still_running = || async { retry_transient(|| context.client.get(stored.key.clone())).await.map(|row| row.is_some()) };
-    if attempt.is_in_transaction.load(Relaxed) && !is_still_running().await? {
+    let is_in_transaction = attempt.is_in_transaction.load(Relaxed);
+    if is_in_transaction && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none() {
         context.reporter.completed();
         if result.is_ok_and(|batch| !batch.is_empty()) {
             // The batch can no longer be applied with the completion. This dead letter says so, and holds back nothing.
@@ -92,12 +91,7 @@ async fn settle(
             Err(_) => JobFailure::plain(format!("the batch of the job could not be written within {COMPLETE_WITHIN:?}")),
         },
     };
-
-    // If the row is gone, the job was cancelled, or completed by a write whose response was lost.
-    if !requeue(context, Stored { losses: 0, ..stored.clone() }, Some(failure)).await? && is_still_running().await? {
-        return Err(lease_lost("the result of a job was refused"));
-    }
-    Ok(())
+    requeue(context, Stored { losses: 0, ..stored.clone() }, Some(failure)).await
 }
 
 async fn complete(context: &Context<'_>, stored: &Stored, batch: WriteBatch) -> Result<(), Error> {
@@ -110,8 +104,8 @@ async fn complete(context: &Context<'_>, stored: &Stored, batch: WriteBatch) -> 
     io::write(context.client, context.guarded(stored.removal().and(batch))).await.map(drop)
 }
 
-/// Moves a running job to the front of its line. Without a failure, the attempt does not count. Returns whether that was written.
-async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobFailure>) -> Result<bool, Error> {
+/// Moves a running job to the front of its line. Without a failure, the attempt does not count.
+async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobFailure>) -> Result<(), Error> {
     let Context { keys, policy, .. } = context;
     let has_failed = failure.is_some();
     let pause_ms = failure.map_or(0, |failure| policy.count(&mut stored, failure));
@@ -128,22 +122,18 @@ async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobF
     record(context, batch, has_failed.then_some((&stored, is_dead))).await
 }
 
-/// Writes the end of an attempt, and reports the failed job and whether it is dead. Returns whether that was certainly written.
-async fn record(context: &Context<'_>, batch: WriteBatch, failed: Option<(&Stored, bool)>) -> Result<bool, Error> {
-    loop {
-        let written = io::write(context.client, context.guarded(batch.clone())).await;
-        if let Some((stored, is_dead)) = failed.filter(|_| written.as_ref().err().is_none_or(Error::may_have_applied)) {
-            context.reporter.failed(stored.job.number, &stored.error, is_dead);
+/// Writes the end of an attempt, and reports the failed job and whether it is dead. A condition fails if the job was cancelled, or
+/// completed by a write whose response was lost. If the write is refused and the job's row stays, a step finds the attempt lost.
+async fn record(context: &Context<'_>, batch: WriteBatch, failed: Option<(&Stored, bool)>) -> Result<(), Error> {
+    match io::write(context.client, context.guarded(batch)).await {
+        Err(error) if error.kind() == ErrorKind::ConditionFailed => {}
+        Err(error) if error.kind() == ErrorKind::QuotaExceeded => {
+            tracing::warn!(%error, "a worker cannot record a job's failure")
         }
-        match written {
-            Err(error) if error.kind() == ErrorKind::QuotaExceeded => {
-                tracing::warn!(%error, "a worker cannot record the failure of a job, and tries again");
-                sleep(FULL_RETRY_AFTER).await;
-            }
-            Err(error) if !error.is_transient() && error.kind() != ErrorKind::ConditionFailed => return Err(error),
-            written => return Ok(written.is_ok()),
-        }
+        Err(error) if !error.is_transient() => return Err(error),
+        _ => failed.into_iter().for_each(|(stored, is_dead)| context.reporter.failed(stored.job.number, &stored.error, is_dead)),
     }
+    Ok(())
 }
 
 /// Takes the keys of a lane's running jobs, and the order keys of those that this worker was running before they were read. Adds the
@@ -160,7 +150,7 @@ pub(super) async fn check_others(context: &Context<'_>, running: Vec<Row>, busy:
     }
 
     for (worker, jobs) in &others {
-        // A row that names this worker was imported.
+        // A row that names this worker was imported, or its failure was refused.
         let is_lost = match &client.get_many([keys.member(worker), keys.stopped(worker)]).await?[..] {
             [Some(_), _] if worker != id => continue,
             rows => rows[1].is_none(),
@@ -171,8 +161,8 @@ pub(super) async fn check_others(context: &Context<'_>, running: Vec<Row>, busy:
     Ok(!others.is_empty())
 }
 
-async fn rescue(context: &Context<'_>, key: &Bytes, is_lost: bool) -> Result<bool, Error> {
-    let Some(row) = context.client.get(key.clone()).await? else { return Ok(false) };
+async fn rescue(context: &Context<'_>, key: &Bytes, is_lost: bool) -> Result<(), Error> {
+    let Some(row) = context.client.get(key.clone()).await? else { return Ok(()) };
     let mut stored = Stored::read(&context.keys, &row)?;
     stored.losses = stored.losses.saturating_add(is_lost.into());
     requeue(context, stored, is_lost.then(|| JobFailure::plain(LOST.to_owned()))).await
