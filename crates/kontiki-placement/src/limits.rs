@@ -49,7 +49,7 @@ pub(crate) const APPLY_US: u64 = 600_000;
 pub(crate) const CORE_US: u64 = 1_000_000;
 /// The number of partitions at which the planner stops splitting. The gap between this number and the cluster's limit on
 /// partitions is left for manual splits.
-pub const AUTOMATIC_PARTITIONS_MAX: usize = 768;
+pub(crate) const AUTOMATIC_PARTITIONS_MAX: usize = 768;
 /// The maximum number of replica changes in progress that one node leads, or that add a replica to one node. Each copies a
 /// partition's data, on top of user traffic. With fewer than ten nodes, this is also the limit for the whole cluster.
 pub const CHANGES_MAX: usize = 4;

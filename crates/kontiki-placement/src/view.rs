@@ -118,7 +118,7 @@ impl View {
     }
 
     /// Returns, for each live node, the total smoothed load of the partitions that it leads, in us of CPU time per second.
-    pub fn led_loads_us(&self) -> BTreeMap<NodeId, u64> {
+    pub(crate) fn led_loads_us(&self) -> BTreeMap<NodeId, u64> {
         let mut loads: BTreeMap<_, u64> = self.alive.iter().map(|node| (*node, 0)).collect();
         for (partition, leader) in &self.leaders {
             if let Some(load) = loads.get_mut(leader) {

@@ -25,7 +25,7 @@ use tonic_types::pb;
 use crate::v1;
 
 /// The domain of the reasons in `ErrorInfo`.
-pub const DOMAIN: &str = "kontiki.v1";
+pub(crate) const DOMAIN: &str = "kontiki.v1";
 /// The type URL of `ErrorDetail`.
 const DETAIL_URL: &str = "type.googleapis.com/kontiki.v1.ErrorDetail";
 const STATUS_INFO_URL: &str = "type.googleapis.com/google.rpc.ErrorInfo";

@@ -20,7 +20,7 @@ pub const ATTEMPT_METADATA: &str = "kontiki-attempt-ms";
 pub const EXPLAIN_METADATA: &str = "kontiki-explain";
 
 /// The metadata key for the explanation in a response or an error. Its value is an encoded `v1::Explanation`.
-pub const EXPLANATION_METADATA: &str = "kontiki-explanation-bin";
+pub(crate) const EXPLANATION_METADATA: &str = "kontiki-explanation-bin";
 
 /// The metadata key for the W3C trace context of a request.
 pub const TRACEPARENT_METADATA: &str = "traceparent";

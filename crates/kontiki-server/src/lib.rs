@@ -41,7 +41,6 @@ pub use directory::identity::Identity;
 pub use directory::offline;
 pub use start::builder::NodeBuilder;
 pub use start::node::Node;
-pub use state::system_partition::ClusterRecord;
 
 pub use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
 pub use kontiki_storage::engine::RocksOptions;

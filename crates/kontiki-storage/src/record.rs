@@ -20,7 +20,7 @@ use kontiki_types::{Fault, Version};
 use crate::schema;
 
 /// The current format byte of records.
-pub const RECORD_FORMAT: u8 = 1;
+pub(crate) const RECORD_FORMAT: u8 = 1;
 /// The size of a record's header, in bytes. The value follows directly, unless the record has a TTL, a lease or the etcd fields
 /// of a pinned namespace.
 pub const HEADER_BYTES: usize = 3;
@@ -70,7 +70,7 @@ pub fn delete_into(out: &mut Vec<u8>) {
 }
 
 /// Appends the record of a put, or of a delete if `value` is `None`.
-pub fn record_into(value: Option<&[u8]>, flags: Flags, out: &mut Vec<u8>) {
+pub(crate) fn record_into(value: Option<&[u8]>, flags: Flags, out: &mut Vec<u8>) {
     match (value, flags) {
         (Some(value), Flags::Ends(lifetime)) => {
             let (flag, number) = match lifetime {

@@ -37,7 +37,7 @@ use kontiki_types::txn::TxnId;
 use kontiki_types::{Fault, PartitionId, SessionId, Version};
 
 /// Bytes of the version at the end of a data key.
-pub const VERSION_BYTES: usize = 8;
+pub(crate) const VERSION_BYTES: usize = 8;
 
 const REPLICA: u8 = 0x01;
 const APPLIED: u8 = 0x02;
@@ -363,11 +363,11 @@ fn by_key(kind: u8, range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// A function that returns the engine range holding one kind of record for the keys in a range.
-pub type ByKey = fn(&KeyRange) -> (Vec<u8>, Vec<u8>);
+pub(crate) type ByKey = fn(&KeyRange) -> (Vec<u8>, Vec<u8>);
 
 /// Returns one range function for each kind of record that is indexed by key, in sort order. The only such kind is data records,
 /// unless `has_expiry` says that the partition has had leases or TTLs.
-pub fn kinds_by_key(has_expiry: bool) -> &'static [ByKey] {
+pub(crate) fn kinds_by_key(has_expiry: bool) -> &'static [ByKey] {
     if has_expiry { &[data, timed, leased] } else { &[data] }
 }
 
@@ -378,7 +378,7 @@ pub fn data(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// Appends the key prefix of an internal key: the bytes that the engine keys of all its versions share.
-pub fn put_data_prefix(out: &mut Vec<u8>, key: &[u8]) {
+pub(crate) fn put_data_prefix(out: &mut Vec<u8>, key: &[u8]) {
     debug_assert!(key.len() >= NAMESPACE_PREFIX_BYTES, "an internal key starts with its namespace");
     out.push(DATA);
 
@@ -397,7 +397,7 @@ pub fn put_data_prefix(out: &mut Vec<u8>, key: &[u8]) {
 }
 
 /// Returns the key prefix of an internal key.
-pub fn data_prefix_of(key: &[u8]) -> Vec<u8> {
+pub(crate) fn data_prefix_of(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 3 + VERSION_BYTES);
     put_data_prefix(&mut out, key);
     out
@@ -428,7 +428,7 @@ fn data_bound(key: &[u8]) -> Vec<u8> {
 /// Returns the key prefix of a data key (the key without its version), or `None` for any other key. The prefix is found by its
 /// terminator, so applying this function to a prefix returns it unchanged, as RocksDB requires. This is called for every key that
 /// is written, and never panics.
-pub fn data_prefix(encoded: &[u8]) -> Option<&[u8]> {
+pub(crate) fn data_prefix(encoded: &[u8]) -> Option<&[u8]> {
     if encoded.first() != Some(&DATA) {
         return None;
     }
@@ -477,7 +477,7 @@ pub fn data_key(prefix: &[u8]) -> Option<Bytes> {
 
 /// Decodes the internal key from a key prefix, and appends it to `out`. Returns `None` if the prefix is malformed, in which
 /// case part of a key may have been appended.
-pub fn put_data_key(out: &mut Vec<u8>, prefix: &[u8]) -> Option<()> {
+pub(crate) fn put_data_key(out: &mut Vec<u8>, prefix: &[u8]) -> Option<()> {
     let (namespace, mut user) = prefix.strip_prefix(&[DATA])?.split_at_checked(NAMESPACE_PREFIX_BYTES)?;
     out.extend_from_slice(namespace);
     loop {

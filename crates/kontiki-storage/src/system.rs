@@ -68,12 +68,12 @@ pub fn level_key() -> Bytes {
 }
 
 /// The keys of all descriptors.
-pub fn map_range() -> KeyRange {
+pub(crate) fn map_range() -> KeyRange {
     prefixed(MAP)
 }
 
 /// The keys of all nodes.
-pub fn node_range() -> KeyRange {
+pub(crate) fn node_range() -> KeyRange {
     prefixed(NODE)
 }
 
@@ -96,7 +96,7 @@ pub fn encode_descriptor(descriptor: &Descriptor) -> Bytes {
 }
 
 /// Decodes a descriptor from its row in the partition map.
-pub fn decode_descriptor(row: &Row) -> Result<Descriptor, Fault> {
+pub(crate) fn decode_descriptor(row: &Row) -> Result<Descriptor, Fault> {
     decode(row)
 }
 
@@ -106,7 +106,7 @@ pub fn encode_node(node: &NodeInfo) -> Bytes {
 }
 
 /// Decodes a node's record.
-pub fn decode_node(row: &Row) -> Result<NodeInfo, Fault> {
+pub(crate) fn decode_node(row: &Row) -> Result<NodeInfo, Fault> {
     decode(row)
 }
 

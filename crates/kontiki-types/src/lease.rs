@@ -14,7 +14,7 @@ use crate::{KeyRange, Reject, Version, key};
 
 /// The length of the suffix that an append adds to its key prefix. The suffix holds the write's version and the operation's
 /// index.
-pub const APPENDED_BYTES: usize = 10;
+pub(crate) const APPENDED_BYTES: usize = 10;
 
 /// The id of a lease, chosen by its holder. Prints as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

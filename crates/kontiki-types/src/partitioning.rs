@@ -12,7 +12,7 @@ use crate::{Descriptor, NodeId, Reject};
 /// The lowest size limit for splits that can be configured. Size estimates are too coarse for a lower limit.
 pub const SPLIT_BYTES_MIN: u64 = 1024 * 1024;
 /// The lowest load limit for splits that can be configured, in ms of CPU time per second.
-pub const SPLIT_LOAD_MS_MIN: u64 = 1;
+pub(crate) const SPLIT_LOAD_MS_MIN: u64 = 1;
 
 /// A limit above which a partition is split.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

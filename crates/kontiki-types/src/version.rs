@@ -24,7 +24,7 @@ pub enum ClockKind {
 pub struct Version(pub u64);
 
 /// The number of counter bits below the milliseconds.
-pub const COUNTER_BITS: u32 = 16;
+pub(crate) const COUNTER_BITS: u32 = 16;
 
 impl Version {
     /// A version below that of every write.

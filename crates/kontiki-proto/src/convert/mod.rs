@@ -32,9 +32,8 @@ pub use map::{
 };
 pub use read::{
     batch_get_request, batch_get_response, changes_request, changes_response, clock_request, clock_response, get_request,
-    get_response, read_level, read_level_to, read_of_batch_get, read_of_changes, read_of_clock, read_of_get, read_of_scan,
-    reply_of_batch_get, reply_of_changes, reply_of_clock, reply_of_get, reply_of_scan, row, row_to, scan_request, scan_response,
-    user_change, user_row,
+    get_response, read_level, read_of_batch_get, read_of_changes, read_of_clock, read_of_get, read_of_scan, reply_of_batch_get,
+    reply_of_changes, reply_of_clock, reply_of_get, reply_of_scan, row, scan_request, scan_response, user_change, user_row,
 };
 pub use report::{attach_explanation, explanation};
 pub use space::Space;
@@ -81,11 +80,6 @@ pub fn user_key(internal: &Bytes) -> Result<Bytes, Reject> {
     Space::of(internal).user_key(internal)
 }
 
-/// Converts a range of user keys in the `default` namespace to internal keys. An empty end means the end of the namespace.
-pub fn internal_range(start: &[u8], end: &[u8]) -> KeyRange {
-    Space::DEFAULT.range(start, end)
-}
-
 /// Converts an internal range to a user range `(start, end)`, clipped to the namespace of its start. An empty end means the
 /// end of the namespace.
 pub fn user_range(range: &KeyRange) -> Result<(Bytes, Bytes), Reject> {
@@ -118,7 +112,7 @@ pub fn session(session: Option<v1::Session>) -> Result<SessionId, Reject> {
 }
 
 /// Converts a session id to protobuf.
-pub fn session_to(session: SessionId) -> v1::Session {
+pub(crate) fn session_to(session: SessionId) -> v1::Session {
     v1::Session { partition_id: session.partition.0, opened: session.opened.0 }
 }
 
@@ -155,7 +149,7 @@ pub fn token(token: v1::Token) -> Result<Token, Reject> {
 }
 
 /// Converts a read token to protobuf.
-pub fn token_to(token: &Token) -> v1::Token {
+pub(crate) fn token_to(token: &Token) -> v1::Token {
     let cluster_id = token.cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
     v1::Token { seen: token.seen.iter().map(|(partition, version)| (partition.0, version.0)).collect(), cluster_id }
 }

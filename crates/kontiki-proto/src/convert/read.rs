@@ -21,7 +21,7 @@ pub fn read_level(level: Option<v1::ReadLevel>) -> Result<ReadLevel, Reject> {
 }
 
 /// Converts a read level to protobuf. The default level is omitted.
-pub fn read_level_to(level: &ReadLevel) -> Option<v1::ReadLevel> {
+pub(crate) fn read_level_to(level: &ReadLevel) -> Option<v1::ReadLevel> {
     use v1::read_level::Level;
     let level = match level {
         ReadLevel::Linearizable => return None,
@@ -42,7 +42,7 @@ fn row_in(space: Space, row: v1::Row) -> Row {
 }
 
 /// Converts a row with an internal key to protobuf.
-pub fn row_to(row: Row) -> Result<v1::Row, Reject> {
+pub(crate) fn row_to(row: Row) -> Result<v1::Row, Reject> {
     Ok(v1::Row { key: user_key(&row.key)?, value: row.value, version: row.version.0 })
 }
 

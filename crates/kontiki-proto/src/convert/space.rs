@@ -9,7 +9,7 @@ pub struct Space(NamespaceId);
 
 impl Space {
     /// The namespace of a message that does not specify one.
-    pub const DEFAULT: Self = Self(NamespaceId::DEFAULT);
+    pub(crate) const DEFAULT: Self = Self(NamespaceId::DEFAULT);
 
     /// Returns the namespace that a `namespace_id` field selects. 0 means `default`.
     pub fn named(namespace_id: u32) -> Self {

@@ -38,7 +38,7 @@ fn route() -> impl Strategy<Value = Route> {
 fn range() -> impl Strategy<Value = KeyRange> {
     (bytes(0), bytes(0)).prop_map(|(a, b)| {
         let (start, end) = if b.is_empty() || a <= b { (a, b) } else { (b, a) };
-        internal_range(&start, &end)
+        Space::DEFAULT.range(&start, &end)
     })
 }
 
@@ -269,7 +269,7 @@ fn a_prefix_is_a_range_and_a_page_has_defaults() {
     let request = v1::ScanRequest { prefix: Bytes::from_static(b"a\xff"), limit: 1_000_000, ..Default::default() };
     let (_, read) = read_of_scan(request).expect("fine").body;
     let Read::Scan(scan) = read else { panic!("a scan") };
-    assert_eq!(scan.range, internal_range(b"a\xff", b"b"));
+    assert_eq!(scan.range, Space::DEFAULT.range(b"a\xff", b"b"));
     assert_eq!((scan.rows_max, scan.bytes_max), (SCAN_ROWS_MAX, 1024 * 1024));
 }
 

@@ -64,7 +64,7 @@ pub struct DiskHang {
 
 impl DiskHang {
     /// Returns the age of the oldest unfinished disk call.
-    pub fn lasted(&self) -> Duration {
+    pub(crate) fn lasted(&self) -> Duration {
         self.longest_call().max(self.flush).max(self.held_back)
     }
 

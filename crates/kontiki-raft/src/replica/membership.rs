@@ -106,7 +106,7 @@ impl GroupMembership {
     }
 
     /// Returns whether the group is in joint consensus: a change has begun but not finished.
-    pub fn is_joint(&self) -> bool {
+    pub(crate) fn is_joint(&self) -> bool {
         self.voters.len() > 1
     }
 
@@ -116,7 +116,7 @@ impl GroupMembership {
     }
 
     /// Returns the replicas that receive the log but do not vote.
-    pub fn learners(&self) -> BTreeSet<ReplicaId> {
+    pub(crate) fn learners(&self) -> BTreeSet<ReplicaId> {
         self.nodes.keys().copied().filter(|replica| !self.votes(*replica)).collect()
     }
 

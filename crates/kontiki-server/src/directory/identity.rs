@@ -111,7 +111,7 @@ impl Identity {
 
     /// Returns the identity of a founding member of a new cluster. With a list of members, the cluster's id is provisional
     /// until the cluster is created.
-    pub fn founder(options: &NodeOptions, store: StoreId, seed: u64) -> Self {
+    pub(crate) fn founder(options: &NodeOptions, store: StoreId, seed: u64) -> Self {
         let members = sorted(&options.members);
         let cluster = if members.is_empty() {
             // A single node gets a random cluster id, whatever its name, so that it is never mistaken for another cluster.
@@ -193,7 +193,7 @@ impl Identity {
     }
 
     /// Returns the nodes recorded in this identity, including this node. `own` is used as its address if it is not listed.
-    pub fn members_or(&self, own: &str) -> Vec<(NodeId, String)> {
+    pub(crate) fn members_or(&self, own: &str) -> Vec<(NodeId, String)> {
         let mut members = self.members.clone();
         if members.iter().all(|(id, _)| *id != self.node) {
             members.push((self.node, own.to_owned()));
@@ -208,7 +208,7 @@ impl Identity {
     }
 
     /// Whether the cluster was created as this node alone.
-    pub fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         self.members.is_empty() && !self.joined
     }
 }

@@ -24,7 +24,7 @@ use crate::state::{Access, Disk, Replicas};
 
 /// What the key `cluster` of the system partition holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterRecord {
+pub(crate) struct ClusterRecord {
     /// The cluster's id: the same as in every member's identity.
     pub id: ClusterId,
     /// The cluster's name.

@@ -21,7 +21,7 @@ pub struct CallSlot(Arc<AtomicU32>);
 
 impl CallAges {
     /// Returns a slot for a series of calls: see [`CallSlot::during`].
-    pub fn slot(&self) -> CallSlot {
+    pub(crate) fn slot(&self) -> CallSlot {
         let mut slots = self.slots.lock();
         if let Some(free) = slots.iter().find(|slot| Arc::strong_count(slot) == 1) {
             return CallSlot(Arc::clone(free));

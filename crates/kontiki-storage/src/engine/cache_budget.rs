@@ -90,7 +90,7 @@ impl CacheBudget {
     }
 
     /// Returns whether more than half of the budget is free, so that additions evict nothing.
-    pub fn is_ample(&self) -> bool {
+    pub(crate) fn is_ample(&self) -> bool {
         self.taken.load(Ordering::Relaxed) < self.bytes_max.load(Ordering::Relaxed) / 2
     }
 
@@ -154,7 +154,7 @@ impl CacheBudget {
     }
 
     /// Frees the cache contents that were passed to `discard`.
-    pub fn free_discarded(&self) {
+    pub(crate) fn free_discarded(&self) {
         let old = std::mem::take(&mut *self.discarded.lock());
         drop(old);
     }

@@ -144,7 +144,7 @@ impl Sample {
     }
 
     /// Extrapolates from the sample how many bytes of a part are obsolete.
-    pub fn dead_of(&self, part_bytes: u64) -> u64 {
+    pub(crate) fn dead_of(&self, part_bytes: u64) -> u64 {
         let share = u128::from(self.dead_bytes) * u128::from(part_bytes) / u128::from(self.read_bytes.max(1));
         u64::try_from(share).unwrap_or(part_bytes)
     }

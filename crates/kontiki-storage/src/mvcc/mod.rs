@@ -28,18 +28,19 @@ use kontiki_types::{Fault, Version};
 use crate::engine::Engine;
 use crate::schema;
 
-pub use crate::record::{Flags, HEADER_BYTES, Kind, RECORD_FORMAT, delete_into, flags, kind, pair, put_into, record_into, value};
+pub(crate) use crate::record::record_into;
+pub use crate::record::{Flags, HEADER_BYTES, Kind, delete_into, flags, kind, pair, put_into, value};
 pub use backlog::{Backlog, BacklogBudget};
 pub(crate) use changes::changes_with;
 pub(crate) use gaps::Gap;
 pub(crate) use hints::Hints;
-pub use history::{Between, Events, page_of_rows};
-pub(crate) use history::{history_with, lifetimes_with};
+pub use history::{Between, Events};
+pub(crate) use history::{history_with, lifetimes_with, page_of_rows};
 pub(crate) use prefetch::PointReads;
 pub use prefetch::{Prefetch, Prefetcher};
 pub(crate) use recent::recent_events;
-pub(crate) use scan::page_with;
-pub use scan::{Forward, Page, page};
+pub(crate) use scan::{Forward, page_with};
+pub use scan::{Page, page};
 
 /// Returns the value of an internal key as of version `at`, with the version that wrote it. Returns `None` if the key is absent
 /// at `at`.

@@ -25,7 +25,7 @@ const STEPS_MAX: usize = 8;
 const RESERVED_BYTES_MAX: usize = 64 * 1024;
 
 /// A forward iterator over the keys of a range.
-pub struct Forward<'a> {
+pub(crate) struct Forward<'a> {
     cursor: Box<dyn Cursor + 'a>,
     at: Version,
     /// The key prefix of the last key visited.
@@ -40,7 +40,7 @@ pub struct Forward<'a> {
 
 impl<'a> Forward<'a> {
     /// Opens an iterator over `range` at a version.
-    pub fn open(engine: &'a dyn Engine, range: &KeyRange, at: Version) -> Result<Self, Fault> {
+    pub(crate) fn open(engine: &'a dyn Engine, range: &KeyRange, at: Version) -> Result<Self, Fault> {
         Self::skipping(engine, None, range, at, at)
     }
 
@@ -60,7 +60,7 @@ impl<'a> Forward<'a> {
     }
 
     /// The next key that has a value.
-    pub fn next_key(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub(crate) fn next_key(&mut self) -> Result<Option<Bytes>, Fault> {
         while let Some((key, _, kind)) = self.next_record()? {
             if kind == Kind::Put {
                 return Ok(Some(key));
@@ -70,7 +70,7 @@ impl<'a> Forward<'a> {
     }
 
     /// Returns the next key that has a record visible at the read version, with that record's version and kind.
-    pub fn next_record(&mut self) -> Result<Option<(Bytes, Version, Kind)>, Fault> {
+    pub(crate) fn next_record(&mut self) -> Result<Option<(Bytes, Version, Kind)>, Fault> {
         let mut found = None;
         while found.is_none() {
             let there = self.pass(|cursor, part, version| {

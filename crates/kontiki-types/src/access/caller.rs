@@ -100,11 +100,6 @@ pub struct OnBehalf {
 }
 
 impl OnBehalf {
-    /// Returns whether any caller in the chain has restricted itself to a user's rights.
-    pub fn is_limited(&self) -> bool {
-        self.callers.iter().any(|caller| matches!(caller, Caller::ActingAs(_)))
-    }
-
     /// Encodes the chain to be sent with a call.
     pub fn encode(&self) -> Vec<u8> {
         encoding::encode(self)

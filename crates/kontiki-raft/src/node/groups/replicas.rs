@@ -44,7 +44,7 @@ impl Groups {
     ///
     /// Fails if this node has a different replica of the partition, if this replica or a newer one was removed from this
     /// node ([`Groups::destroy`]), or if the range overlaps that of another partition on this node.
-    pub async fn create_empty(&self, descriptor: Descriptor, replica: ReplicaId) -> Result<Group, Fault> {
+    pub(crate) async fn create_empty(&self, descriptor: Descriptor, replica: ReplicaId) -> Result<Group, Fault> {
         let partition = descriptor.id;
         let _one_at_a_time = self.lock_after_split(partition).await;
         if let Some(group) = self.get(partition) {

@@ -86,7 +86,7 @@ impl Group {
     }
 
     /// Ensures that at least the log's first entry is purged, so that a joining replica starts from a snapshot.
-    pub async fn ensure_log_trimmed(&self) -> Result<(), CallError> {
+    pub(crate) async fn ensure_log_trimmed(&self) -> Result<(), CallError> {
         self.inner.trimmer.ensure_trimmed().await
     }
 
