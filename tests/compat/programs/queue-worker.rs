@@ -34,7 +34,7 @@ async fn push(mail: &Queue) -> Result<(), JobError> {
 async fn main() -> Result<(), JobError> {
     let [_, address, attempts] = &std::env::args().collect::<Vec<_>>()[..] else { return Err("two arguments are needed".into()) };
     let attempts = attempts.parse()?;
-    let mail = Queue::new(&Client::connect([address]).await?, "mail").ttl(Duration::from_secs(3)).attempts(attempts);
+    let mail = Queue::new(&Client::connect([address]).await?, "mail").ttl(Duration::from_secs(5)).attempts(attempts);
     tokio::select! {
         pushed = push(&mail) => pushed,
         worked = mail.work(4, run), if attempts > 0 => Ok(worked?),

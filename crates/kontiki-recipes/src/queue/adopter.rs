@@ -18,7 +18,6 @@ use tokio::time::sleep;
 
 use super::context::Context;
 use super::io;
-use super::report::TICK;
 use super::stored::{Keys, LANES, Place, Stored, appended, foreign, lane_of, number_of};
 use crate::calls::retry_transient;
 use crate::mirror::{Rows, next_update};
@@ -45,7 +44,6 @@ fn claim(keys: &Keys, lane: usize) -> Bytes {
 #[derive(Default)]
 pub(super) struct Takeover {
     has_waited: bool,
-    has_adopted: bool,
 }
 
 impl Takeover {
@@ -68,14 +66,13 @@ impl Takeover {
         }
 
         // No job may start while an older one is still to be adopted. In a full namespace, that must wait for room.
-        while !self.has_adopted {
+        loop {
             match retry_transient(|| adopt_all(context)).await {
                 Err(error) if matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::Version) => {}
                 Err(error) if error.kind() != ErrorKind::QuotaExceeded => return Err(error),
-                _ => self.has_adopted = true,
+                _ => return Ok(true),
             }
         }
-        Ok(true)
     }
 
     async fn claim_all(&self, context: &Context<'_>, mut free: Vec<Bytes>) -> Result<(), Error> {
@@ -116,10 +113,6 @@ async fn follow(context: &Context<'_>) -> Result<Infallible, Error> {
     let mut pushes = context.client.watch(pushes);
     next_update(&mut pushes).await?;
     loop {
-        // Each serving worker scans, so that no push is left to one that is just stopping.
-        while !(0..LANES).any(|lane| context.serves(lane)) {
-            sleep(TICK / 100).await;
-        }
         adopt_all(context).await?;
         while next_update(&mut pushes).await?.events.is_empty() {}
     }
@@ -149,7 +142,7 @@ pub(super) fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Bytes)>, Er
     decode().ok_or_else(|| foreign(&row.key))
 }
 
-/// Files each delayed job in its line.
+/// Files each delayed job in its line, once the queue is taken over.
 async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
     let Context { client, keys, .. } = context;
     // One scan reads one version. With several, a job that is pushed meanwhile could be adopted before its predecessor.
@@ -162,7 +155,7 @@ async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
 
         // All workers must give a job the same place, so it depends only on stored rows.
         let takeover = client.get_many([claim(keys, 0), keys.below(RELIEVED)]).await?;
-        let taken_over_ms = takeover[0].as_ref().map_or(0, |claim| claim.version.ms());
+        let Some(claim) = takeover[0].as_ref().filter(|claim| claim.value == TAKEN_OVER) else { return Ok(()) };
         let lag_ms = if takeover[1].is_some() { u64::MAX } else { LAG_MS };
 
         // A timer goes only with its job, because an old worker moves a job that has none.
@@ -170,7 +163,7 @@ async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
             let mut batch = WriteBatch::new();
             for (stored, timer) in jobs {
                 let Place { due_ms, number } = stored.place;
-                let due_ms = due_ms.saturating_add(lag_ms).min(taken_over_ms).max(due_ms);
+                let due_ms = due_ms.saturating_add(lag_ms).min(claim.version.ms()).max(due_ms);
                 let order_key = &stored.job.order_key;
                 batch = batch.and(stored.removal()).delete(timer.clone());
                 batch = batch.put(keys.filed(order_key, Place { due_ms, number }), stored.filed_value(0));
