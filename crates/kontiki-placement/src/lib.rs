@@ -42,7 +42,6 @@ mod view;
 
 pub use change::{change, settled};
 pub use class::Classifier;
-pub(crate) use limits::AUTOMATIC_PARTITIONS_MAX;
 pub use limits::{CHANGES_MAX, LEASE_PERCENT_MAX, RESHAPES_MAX, adaptive_settings, least_split_bytes};
 pub use members::{MemberStep, Membership, Progress, next_step};
 pub use planner::{plan, plan_round};

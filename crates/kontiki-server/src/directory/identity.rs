@@ -206,11 +206,6 @@ impl Identity {
     pub(crate) fn is_restored(&self) -> bool {
         self.former.is_some() && !self.joined
     }
-
-    /// Whether the cluster was created as this node alone.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.members.is_empty() && !self.joined
-    }
 }
 
 /// Removes JOINING, because the directory is no longer new.

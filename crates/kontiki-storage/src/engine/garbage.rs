@@ -142,12 +142,6 @@ impl Sample {
             self.dead_bytes += bytes;
         }
     }
-
-    /// Extrapolates from the sample how many bytes of a part are obsolete.
-    pub(crate) fn dead_of(&self, part_bytes: u64) -> u64 {
-        let share = u128::from(self.dead_bytes) * u128::from(part_bytes) / u128::from(self.read_bytes.max(1));
-        u64::try_from(share).unwrap_or(part_bytes)
-    }
 }
 
 /// Divides `[from, to)` into parts at file boundaries. `files` lists the first key and the size of each file, in order.
@@ -200,12 +194,5 @@ mod tests {
         (0..=u8::MAX).for_each(|number| batch.put(&[b'k', number], &[0; 32 * 1024]));
         engine.write(&batch).expect("writes");
         assert_eq!(engine.sample(b"k", b"l", 512).expect("reads").read_bytes, RECORDS_MIN as u64 * (2 + 32 * 1024));
-    }
-
-    #[test]
-    fn a_share_of_nothing_is_nothing() {
-        assert_eq!(Sample::default().dead_of(1000), 0);
-        assert_eq!(Sample { read_bytes: 400, dead_bytes: 300 }.dead_of(1000), 750);
-        assert_eq!(Sample { read_bytes: 1, dead_bytes: 1 }.dead_of(u64::MAX), u64::MAX);
     }
 }

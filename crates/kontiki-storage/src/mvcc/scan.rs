@@ -59,16 +59,6 @@ impl<'a> Forward<'a> {
         Ok(Self { cursor, at, part: Vec::new(), steps: 0, newer: (0, at), tally: Tally::new(engine), skipping })
     }
 
-    /// The next key that has a value.
-    pub(crate) fn next_key(&mut self) -> Result<Option<Bytes>, Fault> {
-        while let Some((key, _, kind)) = self.next_record()? {
-            if kind == Kind::Put {
-                return Ok(Some(key));
-            }
-        }
-        Ok(None)
-    }
-
     /// Returns the next key that has a record visible at the read version, with that record's version and kind.
     pub(crate) fn next_record(&mut self) -> Result<Option<(Bytes, Version, Kind)>, Fault> {
         let mut found = None;
