@@ -1,15 +1,13 @@
-//! Runs the commands that stand within the sentences of the pages for outages. Other drills paste their code blocks.
+//! Runs the commands that stand within the sentences of the page for outages. Other drills paste its code blocks.
 
 use super::document::{fences, read};
 use super::operations::grown;
 
-const PAGES: [&str; 2] = ["docs/operate/repair.md", "docs/operate/rare-repairs.md"];
-/// The pages' placeholders, and their values in this drill.
-const PLACEHOLDERS: [(&str, &str); 7] = [
+const PAGE: &str = "docs/operate/repair.md";
+/// The page's placeholders, and their values in this drill.
+const PLACEHOLDERS: [(&str, &str); 5] = [
     ("NODE", "2"),
     ("PARTITION", "2"),
-    ("LOCATION", "./backups"),
-    ("NAMESPACE", "invoices"),
     ("NAME", "orders"),
     ("PREFIX", "drill/"),
     ("VERSION", "$version"),
@@ -32,11 +30,10 @@ async fn the_commands_succeed_and_bring_back_what_was_deleted() {
     let Some(mut shell) = grown().await else { return };
     shell.line("version=$(kontiki put drill/last kept | awk '{ print $NF }')").await;
     shell.until("kontiki namespace create orders", &[]).await;
-    shell.until("kontiki namespace create invoices", &[]).await;
-    shell.line("kontiki -n orders put 4711 open && kontiki backup --to ./backups/full").await;
+    shell.line("kontiki -n orders put 4711 open").await;
     shell.line("kontiki delete --prefix drill/ && kontiki namespace delete orders").await;
 
-    let page = PAGES.map(read).concat();
+    let page = read(PAGE);
     let blocks = fences(&page);
     for command in quoted(&page).into_iter().filter(|text| text.starts_with("kontiki ") || text.starts_with("etcdctl ")) {
         // A sentence may also name a command that a block gives in full.
@@ -53,10 +50,10 @@ async fn the_commands_succeed_and_bring_back_what_was_deleted() {
 fn the_options_and_metrics_are_in_the_generated_references() {
     let references = ["commands", "settings", "metrics"].map(|name| read(&format!("docs/reference/{name}.md"))).concat();
     let known: Vec<&str> = references.split(['`', ' ']).collect();
-    let quoted = quoted(&PAGES.map(read).concat());
+    let quoted = quoted(&read(PAGE));
     let words = quoted.iter().flat_map(|text| text.split(' '));
     let names: Vec<&str> = words.filter(|word| word.starts_with("--") || word.starts_with("kontiki_")).collect();
     assert!(names.len() > 10, "only {names:?} were found");
     let unknown: Vec<&str> = names.into_iter().filter(|name| !known.contains(name)).collect();
-    assert!(unknown.is_empty(), "{PAGES:?} name {unknown:?}");
+    assert!(unknown.is_empty(), "{PAGE} names {unknown:?}");
 }

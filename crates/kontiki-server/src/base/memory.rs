@@ -1,5 +1,6 @@
 //! Divides a node's memory budget among its caches, memtables and buffers. Every share is a ceiling: nothing is allocated
-//! in advance. `docs/internals/memory.md` has the resulting sizes.
+//! in advance. The budget is no hard limit: replicas, leases, locks, the buffers of connections and streams, and etcd's range
+//! responses come on top of the shares.
 
 use kontiki_storage::engine::RocksOptions;
 use kontiki_types::limits::{MEMORY_BYTES_MIN, REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX, TAIL_BYTES_MAX};

@@ -1,7 +1,7 @@
 //! Checks those statements in the documentation that can be verified automatically.
 //!
 //! ```text
-//!   docs/*/limits.md ────────── limits       states the limits of the code
+//!   docs/reference/limits.md ── limits       states the limits of the code
 //!   docs/develop/grpc.md ────── grpc         lists all calls
 //!   every .md file ──────────── links        the links, headings and paths that it names exist
 //!   docs/operate/repair.md ──── problems     lists every problem code
