@@ -167,7 +167,7 @@ fn planted_bugs_can_be_planted_and_are_told_of() {
     let all = all_planted();
     assert!(all.len() >= 12, "only {} planted bugs found", all.len());
     none(planted::check_patches(&root(), &all));
-    none(planted::check_table(&read(&root().join("tests/sim/planted/README.md")), &all));
+    none(planted::check_finders(&all));
 }
 
 fn cargo(args: &str) -> String {

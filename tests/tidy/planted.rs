@@ -1,6 +1,6 @@
 //! `tests/sim/planted` holds patches that introduce bugs on purpose, to test the tests. They go stale when the code that they patch
-//! changes, and are rarely run because that is slow. These checks ensure that each patch still applies, and that it or
-//! `tests/sim/planted/README.md` says what finds it.
+//! changes, and are rarely run because that is slow. These checks ensure that each patch still applies, and says what
+//! finds it.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -36,14 +36,10 @@ pub fn check_patches(root: &Path, all: &[Planted]) -> Vec<String> {
     all.iter().filter_map(stale).collect()
 }
 
-/// Returns the planted bugs that name no test, and that the table in `tests/sim/planted/README.md` omits.
-pub fn check_table(table: &str, all: &[Planted]) -> Vec<String> {
-    let is_missing =
-        |planted: &&Planted| !planted.patch.contains("\nFound by: ") && !table.contains(&format!("`{}`", planted.name));
-    all.iter()
-        .filter(is_missing)
-        .map(|planted| format!("tests/sim/planted/README.md does not tell of {}", planted.name))
-        .collect()
+/// Returns the planted bugs that do not say what finds them.
+pub fn check_finders(all: &[Planted]) -> Vec<String> {
+    let silent = all.iter().filter(|planted| !planted.patch.contains("\nFound by: "));
+    silent.map(|planted| format!("tests/sim/planted/{}.patch lacks the line `Found by:`", planted.name)).collect()
 }
 
 #[cfg(test)]
@@ -67,9 +63,8 @@ mod tests {
     }
 
     #[test]
-    fn a_bug_that_the_table_leaves_out_is_found() {
-        assert_eq!(check_table("| it | `99-example` | yes |", &planted("")), Vec::<String>::new());
-        assert_eq!(check_table("| it | `98-example` | yes |", &planted("")).len(), 1);
-        assert_eq!(check_table("", &planted("Why.\nFound by: cargo test example\n")), Vec::<String>::new());
+    fn a_bug_without_its_finder_is_found() {
+        assert_eq!(check_finders(&planted("Why.\n")).len(), 1);
+        assert_eq!(check_finders(&planted("Why.\nFound by: cargo test example\n")), Vec::<String>::new());
     }
 }
