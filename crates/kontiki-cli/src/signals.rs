@@ -1,4 +1,7 @@
-//! Handles the signals by which users and supervisors control a command. `docs/internals/signals.md` lists them.
+//! Handles the signals by which users and supervisors control a command.
+//!
+//! A command that has something to clean up catches SIGINT, SIGTERM and SIGHUP, and then ends with the same signal, so that Ctrl-C
+//! also stops a shell's loop. A server exits with 0 after the first two, and outlives SIGHUP. `lock` forwards them to its command.
 //!
 //! No signal handler is installed. Every thread blocks the signals, and one thread receives them and passes them to the current
 //! listeners. A signal without a listener has its default effect. The process therefore keeps the signal dispositions that it
