@@ -3,6 +3,7 @@
 
 Everything runs in a network namespace that has only loopback. No pod is started: tests/external/chart_drill.py does that.
 `helm`, `kubectl`, `kube-apiserver`, `etcd`, `docker-compose` and `openssl` must be in PATH. Needs Linux.
+Debian has `etcd-server`, and conda-forge has `kubernetes-helm`, `kubernetes-client`, `kubernetes-server` and `docker-compose`.
 """
 
 import json
@@ -128,7 +129,7 @@ def isolated(check: Callable[[], None], tools: list[str], *unshare: str) -> None
             sys.exit(f"FAILED: {error}")
         return
     if missing := [tool for tool in ["ip", "unshare", *tools] if not shutil.which(tool)]:
-        sys.exit(f"these programs are not in PATH: {', '.join(missing)}; see docs/internals/deployment-tests.md")
+        sys.exit(f"these programs are not in PATH: {', '.join(missing)}; see the top of tests/external/chart.py")
     folder = tempfile.mkdtemp(prefix="kontiki-chart-")
     # The user's own settings may name a real cluster or a proxy.
     kept = {name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH", "KONTIKI_BIN") if name in os.environ}

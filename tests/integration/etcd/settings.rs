@@ -236,7 +236,7 @@ async fn only_the_addresses_for_etcd_take_tls_1_2_and_each_has_its_own_scheme() 
 async fn the_table_of_settings_names_only_options_that_exist() {
     let page = include_str!("../../../docs/etcd/flags.md");
     let help = program::run(["server", "--help"]).await.expect_ok();
-    let cells = page.lines().filter(|line| line.starts_with("| `--")).filter_map(|row| row.split('|').nth(3));
+    let cells = page.lines().filter(|line| line.starts_with("| `--")).filter_map(|row| row.split('|').nth(2));
     let quoted = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
     let options: Vec<&str> = quoted.filter(|text| text.starts_with("--")).filter_map(|text| text.split(' ').next()).collect();
     assert!(options.len() > 20, "{options:?}");

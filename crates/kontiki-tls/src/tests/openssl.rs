@@ -1,7 +1,7 @@
 //! Generates certificate chains from seeds. For both server and client use, it compares this crate's verdict on each chain with
 //! the verdicts of OpenSSL and of earlier Kontiki releases:
 //!
-//! - A chain that `openssl verify` rejects must be rejected, with the exceptions that `docs/internals/certificates.md` lists.
+//! - A chain that `openssl verify` rejects must be rejected, with the exceptions that `docs/operate/security.md` lists.
 //! - A chain that both `openssl verify` and the earlier releases accept must be accepted.
 //!
 //! `KONTIKI_CHAINS=20000` compares more chains, and `KONTIKI_CHAINS_FROM=SEED` begins at another seed.
