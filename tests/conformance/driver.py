@@ -1,4 +1,4 @@
-"""The runner's end of the protocol in docs/internals/clients.md."""
+"""The runner's end of the protocol whose commands python_driver.py shows."""
 
 import json
 import queue

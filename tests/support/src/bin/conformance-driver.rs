@@ -1,5 +1,5 @@
 //! Lets the conformance suite drive the Rust client, which is the reference for all other clients. It answers each line of JSON
-//! on standard input with one line on standard output. `docs/internals/clients.md` describes the commands.
+//! on standard input with one line on standard output. `docs/internals/clients.md` introduces the suite.
 #![allow(clippy::disallowed_methods, reason = "a program: it reads certificate files")]
 
 use std::collections::BTreeMap;
