@@ -5,13 +5,8 @@ use super::operations::grown;
 
 const PAGE: &str = "docs/operate/repair.md";
 /// The page's placeholders, and their values in this drill.
-const PLACEHOLDERS: [(&str, &str); 5] = [
-    ("NODE", "2"),
-    ("PARTITION", "2"),
-    ("NAME", "orders"),
-    ("PREFIX", "drill/"),
-    ("VERSION", "$version"),
-];
+const PLACEHOLDERS: [(&str, &str); 5] =
+    [("NODE", "2"), ("PARTITION", "2"), ("NAME", "orders"), ("PREFIX", "drill/"), ("VERSION", "$version")];
 
 /// Returns what stands between backquotes outside the page's code blocks, in the order of first appearance.
 fn quoted(page: &str) -> Vec<String> {
