@@ -10,6 +10,7 @@
 //!
 //! ```text
 //!   admin      counts, lists, retry, cancel and pause
+//!   push_at    jobs that are due at a time
 //!   worker     a worker's main loop under one lease
 //!   adopter    takes over from the workers and delayed jobs of Kontiki 0.1.12
 //!   sweep      restores missing hints
@@ -36,6 +37,7 @@ mod job;
 mod lane;
 mod plan;
 mod policy;
+mod push_at;
 mod report;
 mod run;
 mod stored;
@@ -45,7 +47,7 @@ mod worker;
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -130,12 +132,6 @@ impl Queue {
         self.send(after(delay)?, order_key.as_ref(), body.as_ref()).await
     }
 
-    /// Like [`Queue::push`], but the job is due when the cluster's clock reaches `time`. A time in the past means now.
-    #[doc(alias = "schedule")]
-    pub async fn push_at(&self, time: SystemTime, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<u128, Error> {
-        self.send(Some(at(time)), order_key.as_ref(), body.as_ref()).await
-    }
-
     /// Returns the batch that [`Queue::push`] would write. Combine it with other writes using `WriteBatch::and`, or return
     /// it from a job.
     pub fn pushing(&self, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<WriteBatch, Error> {
@@ -150,11 +146,6 @@ impl Queue {
         body: impl AsRef<[u8]>,
     ) -> Result<WriteBatch, Error> {
         self.batch(after(delay)?, order_key.as_ref(), body.as_ref())
-    }
-
-    /// Returns the batch that [`Queue::push_at`] would write.
-    pub fn pushing_at(&self, time: SystemTime, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<WriteBatch, Error> {
-        self.batch(Some(at(time)), order_key.as_ref(), body.as_ref())
     }
 
     fn inbox(&self, schedule: Option<Schedule>, order_key: &[u8]) -> Result<Bytes, Error> {
@@ -180,10 +171,6 @@ fn after(delay: Duration) -> Result<Option<Schedule>, Error> {
     }
     // The time of the push is rounded down to a millisecond.
     Ok((delay_ms > 0).then_some(Schedule { delay_ms: delay_ms + 1, at_ms: 0 }))
-}
-
-fn at(time: SystemTime) -> Schedule {
-    Schedule { delay_ms: 0, at_ms: clock::ms(time.duration_since(UNIX_EPOCH).unwrap_or_default()) }
 }
 
 /// Running jobs.

@@ -63,28 +63,22 @@ impl<'a> Context<'a> {
         let (guard, _) =
             LeaseGuard::begin(client, lease.clone(), WriteBatch::new().put_with(&lease, keys.member(&id), SERVING)).await?;
 
-        let guard = Mutex::new(Some(guard));
-        let (completions, clock, lanes, next_for_slots) = Default::default();
-        let wakes = [const { Notify::const_new() }; LANES];
-        let jobs = [const { Mutex::new(BTreeSet::new()) }; LANES];
-        let slots = Semaphore::new(concurrency.min(Semaphore::MAX_PERMITS));
-        let suspects = Semaphore::new(1);
         Ok(Self {
             client,
             keys,
             policy,
             reporter,
-            completions,
+            completions: Combiner::default(),
             lease,
             id,
-            guard,
-            clock,
-            lanes,
-            wakes,
-            jobs,
-            slots,
-            next_for_slots,
-            suspects,
+            guard: Mutex::new(Some(guard)),
+            clock: Clock::default(),
+            lanes: AtomicU64::new(0),
+            wakes: [const { Notify::const_new() }; LANES],
+            jobs: [const { Mutex::new(BTreeSet::new()) }; LANES],
+            slots: Semaphore::new(concurrency.min(Semaphore::MAX_PERMITS)),
+            next_for_slots: tokio::sync::Mutex::new(()),
+            suspects: Semaphore::new(1),
         })
     }
 

@@ -27,7 +27,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(60);
 /// The pause after a step has lost against another write.
 const CONFLICT_PAUSE: Duration = Duration::from_millis(10);
 
-pub(super) struct Lane<'a> {
+struct Lane<'a> {
     context: &'a Context<'a>,
     lane: usize,
     starts: UnboundedSender<Started<'a>>,
@@ -37,28 +37,25 @@ pub(super) struct Lane<'a> {
     busy_hints: usize,
 }
 
-impl<'a> Lane<'a> {
-    pub(super) fn new(context: &'a Context<'a>, lane: usize, starts: UnboundedSender<Started<'a>>) -> Self {
-        Self { context, lane, starts, turn: None, busy_hints: 0 }
-    }
-
-    /// Takes a step whenever the lane is this worker's and may have work, until one fails for good.
-    pub(super) async fn serve(mut self) -> Result<(), Error> {
-        let idle = SLEEP_MAX + Duration::from_secs(self.lane as u64);
-        loop {
-            match if self.context.serves(self.lane) { self.step().await } else { Ok(idle) } {
-                Ok(Duration::ZERO) => {}
-                Ok(wait) => timeout(wait.min(idle), self.context.wakes[self.lane].notified()).await.unwrap_or_default(),
-                Err(error) if error.kind() == ErrorKind::ConditionFailed => sleep(CONFLICT_PAUSE).await,
-                Err(error) if error.is_transient() || matches!(error.kind(), ErrorKind::QuotaExceeded | ErrorKind::Version) => {
-                    tracing::debug!(queue = self.context.reporter.queue, %error, "a worker repeats a step");
-                    sleep(RETRY_AFTER).await;
-                }
-                Err(error) => return Err(error),
+/// Takes a step whenever the lane is this worker's and may have work, until one fails for good.
+pub(super) async fn serve<'a>(context: &'a Context<'a>, lane: usize, starts: UnboundedSender<Started<'a>>) -> Result<(), Error> {
+    let mut state = Lane { context, lane, starts, turn: None, busy_hints: 0 };
+    let idle = SLEEP_MAX + Duration::from_secs(lane as u64);
+    loop {
+        match if context.serves(lane) { state.step().await } else { Ok(idle) } {
+            Ok(Duration::ZERO) => {}
+            Ok(wait) => timeout(wait.min(idle), context.wakes[lane].notified()).await.unwrap_or_default(),
+            Err(error) if error.kind() == ErrorKind::ConditionFailed => sleep(CONFLICT_PAUSE).await,
+            Err(error) if error.is_transient() || matches!(error.kind(), ErrorKind::QuotaExceeded | ErrorKind::Version) => {
+                tracing::debug!(queue = context.reporter.queue, %error, "a worker repeats a step");
+                sleep(RETRY_AFTER).await;
             }
+            Err(error) => return Err(error),
         }
     }
+}
 
+impl<'a> Lane<'a> {
     /// Returns the time until the next step is needed, unless the lane changes.
     async fn step(&mut self) -> Result<Duration, Error> {
         let context @ Context { client, keys, .. } = self.context;

@@ -16,6 +16,9 @@ use super::stored::{NEVER, Stored};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
+/// The result of an attempt.
+pub(super) type Handled = Result<WriteBatch, JobFailure>;
+
 #[derive(Clone)]
 pub(super) struct Policy {
     pub(super) ttl: Duration,
@@ -140,10 +143,7 @@ impl Policy {
     }
 
     /// Cancels an attempt at its timeout.
-    pub(super) async fn in_time(
-        &self,
-        attempt: impl Future<Output = Result<WriteBatch, JobError>>,
-    ) -> Result<WriteBatch, JobFailure> {
+    pub(super) async fn in_time(&self, attempt: impl Future<Output = Result<WriteBatch, JobError>>) -> Handled {
         let timed_out = |_| JobFailure::plain(format!("the job was cancelled at its timeout of {:?}", self.timeout));
         timeout(self.timeout, attempt).await.map_err(timed_out)?.map_err(JobFailure::of)
     }

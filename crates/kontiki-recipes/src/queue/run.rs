@@ -17,10 +17,10 @@ use kontiki_types::{Error, ErrorKind, Row};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
-use super::context::Context;
+use super::context::{Context, lease_lost};
 use super::io;
 use super::job::{Attempt, Job, JobError, RETURNED_TOO_LATE};
-use super::policy::JobFailure;
+use super::policy::{Handled, JobFailure};
 use super::stored::{NEVER, Place, Slot, Stored, lane_of};
 use crate::calls::retry_transient;
 use crate::panics;
@@ -42,6 +42,11 @@ pub(super) async fn run(
     started: Started<'_>,
     handler: &impl AsyncFn(Job) -> Result<WriteBatch, JobError>,
 ) -> Result<(), Error> {
+    // After a pause of the process, another worker may have run the job, and the timer of the lease may not have fired yet.
+    if context.lease.is_in_doubt() {
+        return Err(lease_lost("no renewal was answered within the TTL"));
+    }
+
     let Started { stored, slot, _suspect } = started;
     let attempt = Arc::new(Attempt {
         namespace: context.client.namespace_id(),
@@ -54,7 +59,7 @@ pub(super) async fn run(
 
     // Such a completion needs only the lane's partition, so it cannot fall far behind the starts that take its slot.
     let _slot = (!result.as_ref().is_ok_and(|batch| *batch == WriteBatch::new())).then_some(slot);
-    settle(context, &stored, &attempt, result).boxed().await?;
+    settle(context, &stored, attempt.is_in_transaction.load(Relaxed), result).boxed().await?;
 
     let lane = lane_of(&stored.job.order_key);
     context.jobs[lane].lock().remove(&stored.job.order_key);
@@ -62,13 +67,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-async fn settle(
-    context: &Context<'_>,
-    stored: &Stored,
-    attempt: &Attempt,
-    result: Result<WriteBatch, JobFailure>,
-) -> Result<(), Error> {
-    let is_in_transaction = attempt.is_in_transaction.load(Relaxed);
+async fn settle(context: &Context<'_>, stored: &Stored, is_in_transaction: bool, result: Handled) -> Result<(), Error> {
     if is_in_transaction && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none() {
         context.reporter.completed();
         if result.is_ok_and(|batch| !batch.is_empty()) {

@@ -9,10 +9,10 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FusedFuture};
+use futures::future::{BoxFuture, FusedFuture, try_join};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use kontiki_client::{WatchOptions, WriteBatch};
+use kontiki_client::{Watch, WatchOptions, WriteBatch};
 use kontiki_types::Error;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
@@ -21,10 +21,9 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::adopter::{self, Takeover};
 use super::context::{Context, SERVING, lease_lost};
 use super::job::{Job, JobError};
-use super::lane::Lane;
 use super::report::Reporter;
 use super::stored::{LANES, Slot};
-use super::{Queue, run, sweep};
+use super::{Queue, lane, run, sweep};
 use crate::mirror::{Mirror, next_update};
 
 /// Processes jobs until an error occurs, or until `stop` has resolved and the jobs have ended or had their `grace`.
@@ -44,9 +43,8 @@ pub(super) async fn serve(
 
     let (sender, mut starts) = unbounded_channel();
     let mut loops = FuturesUnordered::<BoxFuture<'_, Result<(), Error>>>::new();
-    loops.extend([follow_jobs(context).boxed(), follow_crew(context).boxed()]);
-    loops.extend([sweep::run(context).boxed(), adopter::run(context).boxed()]);
-    loops.extend((0..LANES).map(|lane| Lane::new(context, lane, sender.clone()).serve().boxed()));
+    loops.extend([follow(context).boxed(), sweep::run(context).boxed(), adopter::run(context).boxed()]);
+    loops.extend((0..LANES).map(|lane| lane::serve(context, lane, sender.clone()).boxed()));
 
     let mut in_doubt = pin!(context.lease.in_doubt());
     let mut runs = FuturesUnordered::new();
@@ -74,13 +72,17 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// Wakes the lanes whose rows are written, except by this worker's starts.
-async fn follow_jobs(context: &Context<'_>) -> Result<(), Error> {
+/// Follows the jobs, and then the workers too. A watch that cannot begin restarts the worker, which must not have jobs by then.
+async fn follow(context: &Context<'_>) -> Result<(), Error> {
     // Unordered: the events only wake lanes.
     let puts = WatchOptions::prefix(context.keys.below("jobs/")).keys_only().without_deletes().newest_only().unordered();
     let mut puts = context.client.watch(puts);
     next_update(&mut puts).await?;
-    context.wakes.iter().for_each(Notify::notify_one);
+    try_join(follow_jobs(context, puts), follow_crew(context)).await.map(drop)
+}
+
+/// Wakes the lanes whose rows are written, except by this worker's starts.
+async fn follow_jobs(context: &Context<'_>, mut puts: Watch) -> Result<(), Error> {
     loop {
         for event in next_update(&mut puts).await?.events {
             if let Some((lane, _)) = context.keys.lane_at(&event.key).filter(|(lane, _)| context.serves(*lane))

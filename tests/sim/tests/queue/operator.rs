@@ -408,8 +408,8 @@ impl Operator {
 async fn copy(rows: &[Row], to: &Client, at_once: usize) -> Outcome {
     let mut batch = WriteBatch::new();
     for row in rows {
-        let expires =
-            row.key.starts_with(b"q/.queue/crew/member/") || row.key.starts_with(b"q/.queue/delayed/00000001000/timer/");
+        let is_leased = row.key.starts_with(b"q/.queue/crew/") && row.value != "taken over";
+        let expires = is_leased || row.key.starts_with(b"q/.queue/delayed/00000001000/timer/");
         let (key, value) = (row.key.clone(), row.value.clone());
         batch = if expires { batch.put_for(TTL, key, value) } else { batch.put(key, value) };
         if batch.len() == at_once || row.value.len() > 1000 {
