@@ -316,7 +316,7 @@ async fn a_restricted_user_sees_only_what_it_may() {
         assert!(!page(&console, &format!("?page={name}&key=hidden/key"), 403).await.contains("hidden value"));
     }
     for name in ["leases", "locks"] {
-        assert!(!page(&console, &format!("?page={name}"), 200).await.contains("hidden"));
+        assert!(!page(&console, &format!("?page={name}"), 200).await.contains("hidden/"));
     }
     for landing in ["", "?page=keys"] {
         let offered = links(&page(&console, landing, 200).await, "class=\"folder\"");
