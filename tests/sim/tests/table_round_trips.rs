@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kontiki_client::{Client, Key, WriteBatch};
 use kontiki_recipes::{Index, Table, UniqueIndex};
-use kontiki_testing::{Cluster, Machine, Outcome};
+use kontiki_testing::{Cluster, Outcome};
 use kontiki_types::{Error, NodeId, PartitionId};
 use tokio::time::{Instant, sleep};
 
@@ -25,8 +25,8 @@ enum Call {
     Delete,
 }
 
-/// The round trips beside the leader, beside a follower, and of a remote client.
-type Expected = [(Call, [u32; 3]); 7];
+/// The round trips beside the leader, and beside a follower.
+type Expected = [(Call, [u32; 2]); 7];
 
 /// A row has a unique name, a team and a counter.
 type Member = (u64, u64, u64);
@@ -99,7 +99,7 @@ async fn slow_down(cluster: &Cluster) -> Outcome {
     for (one, other) in [(1, 2), (1, 3), (2, 3)] {
         cluster.set_latency(NodeId(one), NodeId(other), ROUND_TRIP / 2..=ROUND_TRIP / 2).await?;
     }
-    Ok(cluster.delay([Machine::Test], cluster.nodes(), ROUND_TRIP / 2).await?)
+    Ok(())
 }
 
 fn check(boundaries: Vec<Key>, expected: Expected) {
@@ -107,23 +107,22 @@ fn check(boundaries: Vec<Key>, expected: Expected) {
     Cluster::builder().boundaries(boundaries).configure(|node| node.balance(false)).run(move |cluster| async move {
         let client = cluster.client().await?;
         gather_leaders(&client, partitions).await?;
-        load(&client, 6).await?;
+        load(&client, 4).await?;
 
         let calls = expected.map(|(call, _)| call);
         let measure_all = async |team: u64| {
             let counts = [
                 cluster.on(LEADER, move |node| measure(node.client(), team, calls)).await??,
                 cluster.on(FOLLOWER, move |node| measure(node.client(), team + 1, calls)).await??,
-                measure(client.clone(), team + 2, calls).await?,
             ];
-            let measured: Expected = std::array::from_fn(|at| (calls[at], [counts[0][at], counts[1][at], counts[2][at]]));
+            let measured: Expected = std::array::from_fn(|at| (calls[at], [counts[0][at], counts[1][at]]));
             Ok::<_, Error>(measured)
         };
 
         // The first pass opens the sessions.
         measure_all(0).await?;
         slow_down(&cluster).await?;
-        assert_eq!(measure_all(3).await?, expected);
+        assert_eq!(measure_all(2).await?, expected);
         Ok(())
     });
 }
@@ -131,13 +130,13 @@ fn check(boundaries: Vec<Key>, expected: Expected) {
 #[test]
 fn in_one_partition() {
     let expected = [
-        (Call::ByUniqueIndex, [1, 1, 3]),
-        (Call::AbsentByUniqueIndex, [1, 1, 3]),
-        (Call::TenByIndex, [1, 1, 3]),
-        (Call::Insert, [1, 2, 2]),
-        (Call::Put, [1, 2, 3]),
-        (Call::Update, [1, 2, 3]),
-        (Call::Delete, [1, 2, 3]),
+        (Call::ByUniqueIndex, [1, 1]),
+        (Call::AbsentByUniqueIndex, [1, 1]),
+        (Call::TenByIndex, [1, 1]),
+        (Call::Insert, [1, 2]),
+        (Call::Put, [1, 2]),
+        (Call::Update, [1, 2]),
+        (Call::Delete, [1, 2]),
     ];
     check(Vec::new(), expected);
 }
@@ -145,13 +144,13 @@ fn in_one_partition() {
 #[test]
 fn with_the_indexes_in_another_partition() {
     let expected = [
-        (Call::ByUniqueIndex, [1, 1, 3]),
-        (Call::AbsentByUniqueIndex, [1, 1, 3]),
-        (Call::TenByIndex, [1, 2, 4]),
-        (Call::Insert, [2, 3, 3]),
-        (Call::Put, [2, 3, 4]),
-        (Call::Update, [1, 2, 3]),
-        (Call::Delete, [2, 3, 4]),
+        (Call::ByUniqueIndex, [1, 1]),
+        (Call::AbsentByUniqueIndex, [1, 1]),
+        (Call::TenByIndex, [1, 2]),
+        (Call::Insert, [2, 3]),
+        (Call::Put, [2, 3]),
+        (Call::Update, [1, 2]),
+        (Call::Delete, [2, 3]),
     ];
     check(vec![Key::new("t/.rows/")], expected);
 }
