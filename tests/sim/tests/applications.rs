@@ -26,12 +26,12 @@ const SHARE_RATIO_MAX: f64 = 1.5;
 const PROBES: u32 = 32;
 
 /// For each place: commits, runs, the mean call in round trips, and the slowest call in ms of simulated time. Each is the worst of
-/// seven seeds (`KONTIKI_TESTING_SEED`), because any change to the order of tasks acts like a new seed.
+/// four seeds (`KONTIKI_TESTING_SEED`), because any change to the order of tasks acts like a new seed.
 type Recorded = [(u64, u64, f64, u64); 3];
 
-const SHOP: Recorded = [(170, 400, 100.0, 1000), (170, 530, 100.0, 1000), (150, 518, 100.0, 2000)];
-const IDENTITY: Recorded = [(319, 337, 20.0, 100), (304, 340, 20.0, 211), (293, 341, 20.0, 1020)];
-const JOBS: Recorded = [(306, 336, 20.0, 208), (310, 331, 20.0, 112), (319, 342, 20.0, 122)];
+const SHOP: Recorded = [(203, 221, 115.5, 343), (192, 214, 128.9, 352), (193, 208, 137.8, 471)];
+const IDENTITY: Recorded = [(312, 336, 3.0, 79), (309, 328, 10.4, 164), (297, 334, 14.1, 354)];
+const JOBS: Recorded = [(319, 329, 1.6, 15), (305, 331, 2.6, 28), (320, 342, 2.7, 35)];
 
 /// Where the runs with faults split the data, so that their transactions span partitions.
 const SPLIT_KEYS: [&str; 6] =

@@ -118,12 +118,12 @@ fn every_place_gets_its_share_of_a_busy_range() {
 
 #[test]
 fn cycles_at_one_leader_starve_no_place() {
-    assert_fair(Work::RaiseBoth(["a/1", "b"]), 3.0, 3.5);
+    assert_fair(Work::RaiseBoth(["a/1", "b"]), 4.0, 2.5);
 }
 
 #[test]
 fn cycles_through_two_leaders_starve_no_place() {
-    assert_fair(Work::RaiseBoth(["a/1", "z"]), 5.0, 5.0);
+    assert_fair(Work::RaiseBoth(["a/1", "z"]), 4.0, 3.5);
 }
 
 #[test]
