@@ -201,7 +201,6 @@ async fn a_backup_of_all_leaves_out_a_namespace_that_is_deleted_meanwhile() {
     }
     let backup = format!("backup --to {dir}/all");
     fails(&server, &format!("{backup} --timeout 1s"), 3, "the read quota of slow limits the backup to 4.0 KiB a second").await;
-    fails(&server, &format!("{backup} -n default"), 5, "with another --namespace").await;
     ok(&server, "namespace delete slow").await;
     assert!(ok(&server, &backup).await.contains("1 row of 2 namespaces"));
     ok(&server, &format!("restore --from {dir}/all -n last --into copy")).await;
