@@ -4,8 +4,8 @@
 //!   read the whole backup --> close its tables --> walk both in key order: put and delete --> put back the schema records
 //! ```
 //!
-//! **Invariant:** nothing is changed before every byte of the backup has been checked, and no index can be read, nor its table
-//! written, while rows and entries may differ.
+//! **Invariant:** nothing is changed before every byte of the backup has been checked. No table of the backup can be written, nor
+//! its indexes read, while rows and entries may differ. A newer table is deleted as by a range delete, its schema record last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -184,6 +184,10 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
         say(&format!("kontiki: {failure}; remove it, or the next import of this file begins at its end"));
     }
 
+    if lines.leased > 0 {
+        say(&format!("kontiki: left out {} under leases", show_rows(lines.leased)));
+    }
+
     let seconds = started.elapsed().as_secs_f64();
     output.confirm(
         || format!("imported {} in {seconds:.1} s ({:.0} rows/s)", show_rows(rows), rows as f64 / seconds.max(0.001)),

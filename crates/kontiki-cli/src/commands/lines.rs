@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
 use super::objects::Objects;
-use super::row_formats;
+use super::row_formats::{self, Parsed};
 use crate::args::low::Foreign;
 use crate::checkpoint::{Checkpoint, Fingerprint};
 use crate::encoding::Encoding;
@@ -46,6 +46,8 @@ pub struct Lines {
     objects: Objects,
     place: Checkpoint,
     fingerprint: Fingerprint,
+    /// The number of keys that were left out because they have a lease.
+    pub leased: u64,
     /// The total size, if the input is a file.
     pub size_bytes: Option<u64>,
 }
@@ -88,6 +90,7 @@ impl Lines {
             objects: Objects::default(),
             place: Checkpoint::start(),
             fingerprint,
+            leased: 0,
             size_bytes,
         }
     }
@@ -123,7 +126,14 @@ impl Lines {
         while self.read_object().await? {
             let parsed =
                 row_formats::parse(self.objects.text(), self.from, self.encoding).map_err(|reason| self.wrong(&reason))?;
-            let Some(SavedRow { key, value, ttl_ms, .. }) = parsed else { continue };
+            let SavedRow { key, value, ttl_ms, .. } = match parsed {
+                Parsed::Row(row) => row,
+                Parsed::Header => continue,
+                Parsed::Leased => {
+                    self.leased += 1;
+                    continue;
+                }
+            };
 
             self.place.rows += 1;
             self.place.lines = self.objects.line();

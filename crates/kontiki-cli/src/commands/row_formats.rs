@@ -13,8 +13,17 @@ use crate::encoding::{Encoding, take_field};
 
 type Object = Map<String, Value>;
 
-/// Returns `None` for an object of a foreign format that is to be left out.
-pub fn parse(text: &[u8], from: Option<Foreign>, encoding: Encoding) -> Result<Option<SavedRow>, String> {
+/// What an object of the input holds.
+pub enum Parsed {
+    Row(SavedRow),
+    /// The header of etcdctl's output.
+    Header,
+    /// A key with a lease, which is left out, as in a backup.
+    Leased,
+}
+
+/// Parses the text of one object.
+pub fn parse(text: &[u8], from: Option<Foreign>, encoding: Encoding) -> Result<Parsed, String> {
     let object: Object = serde_json::from_slice(text).map_err(|error| {
         if let Err(error) = std::str::from_utf8(text) {
             return format!("it is not UTF-8 text (at byte {}); save the file as UTF-8", error.valid_up_to() + 1);
@@ -24,11 +33,11 @@ pub fn parse(text: &[u8], from: Option<Foreign>, encoding: Encoding) -> Result<O
     })?;
 
     let row = match from {
-        None => Some(own(object, encoding)?),
+        None => Parsed::Row(own(object, encoding)?),
         Some(Foreign::Etcd) => etcd(object)?,
-        Some(Foreign::Consul) => Some(consul(object)?),
+        Some(Foreign::Consul) => Parsed::Row(consul(object)?),
     };
-    if row.as_ref().is_some_and(|row| row.key.is_empty()) {
+    if matches!(&row, Parsed::Row(row) if row.key.is_empty()) {
         return Err("its key is empty".to_owned());
     }
     Ok(row)
@@ -53,20 +62,20 @@ fn own(mut object: Object, encoding: Encoding) -> Result<SavedRow, String> {
     }
 }
 
-/// The header of `etcdctl get --write-out json`, or one of its pairs. A key with a lease is left out, as in a backup.
-fn etcd(mut object: Object) -> Result<Option<SavedRow>, String> {
+/// The header of `etcdctl get --write-out json`, or one of its pairs.
+fn etcd(mut object: Object) -> Result<Parsed, String> {
     if object.contains_key("revision") && !object.contains_key("key") {
-        return Ok(None);
+        return Ok(Parsed::Header);
     }
     if !object.contains_key("mod_revision") {
         return Err("it has no `mod_revision`, which etcdctl gives each key".to_owned());
     }
     if object.get("lease").is_some_and(|lease| *lease != 0 && *lease != "0") {
-        return Ok(None);
+        return Ok(Parsed::Leased);
     }
 
     let key = take_field(&mut object, "key", Encoding::Base64)?;
-    Ok(Some(SavedRow::new(key, base64_or_empty(object, "value")?, None)))
+    Ok(Parsed::Row(SavedRow::new(key, base64_or_empty(object, "value")?, None)))
 }
 
 /// An entry of `consul kv export`, or of Consul's HTTP API, which capitalises the fields.
