@@ -35,9 +35,10 @@ impl Router {
             if view.map.level >= Level::OLDEST {
                 return Ok(());
             }
-            let why =
-                if view.map.partitions.is_empty() { "the map is not known yet".to_owned() } else { view.map.level.below_floor() };
-            self.refresh_and_pause(call, view.generation, &why).await?;
+            if !view.map.partitions.is_empty() {
+                call.note_error(CallError::unavailable(view.map.level.below_floor()));
+            }
+            self.refresh_and_pause(call, view.generation, "the map is not known yet").await?;
         }
     }
 
