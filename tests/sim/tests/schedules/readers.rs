@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
-use kontiki_testing::clock;
+use kontiki_testing::{Machine, clock};
 use kontiki_types::{Bytes, Error, ErrorKind, NodeId, PartitionId, Reject, Version, limits};
 use tokio::sync::Barrier;
 use tokio::time::sleep;
@@ -372,7 +372,9 @@ fn read_at_a_deposed_leader(calls_client: bool) {
         });
         let writing = async {
             meeting.wait().await;
-            cluster.isolate(deposed).await?;
+            // Lost messages would stall the connections for longer than the check of an error, so they are only held back.
+            cluster.hold([deposed], cluster.others(deposed)).await?;
+            cluster.hold([deposed], [Machine::Test]).await?;
             client.with_timeout(30 * SECOND).put("b", "new").await?;
             meeting.wait().await;
 
