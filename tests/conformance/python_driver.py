@@ -99,7 +99,7 @@ class Commands:
 
 async def main(flavour):
     if flavour == "without-request-ids":
-        _session._Session.begin = lambda _session, _request_id: 1
+        _session._Session.begin = lambda *_: _session._Write(1, 0)
     commands = Commands(flavour == "asyncio")
     while line := await asyncio.to_thread(sys.stdin.readline):
         fields = json.loads(line)

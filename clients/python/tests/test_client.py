@@ -128,7 +128,7 @@ def test_pages_of_deleted_keys_are_one_condition_that_covers_them_all(db, revers
     assert db.with_timeout(120).transact(take) == inserted
 
 
-def test_scanned_rows_and_adjacent_ranges_fit_the_limits_of_an_older_level():
+def test_scanned_rows_and_adjacent_ranges_fit_the_limits():
     def body(tx):
         for number in range(40):
             for row in tx.scan(start=f"k/{number:02}", end=f"k/{number + 2:02}"):
@@ -152,7 +152,13 @@ def test_scanned_rows_and_adjacent_ranges_fit_the_limits_of_an_older_level():
 
 @pytest.mark.parametrize("width", [1, 2])
 def test_ranges_of_different_versions_count_once_and_miss_no_insert(width, monkeypatch):
-    call = _connection.Connection.call
+    call, write = _connection.Connection.call, _transaction.Transaction._write
+
+    async def refuse_many_ranges(tx):
+        # The server's own limit would need over a thousand scans in each run.
+        if len(list(tx._scans.conditions(tx._keys))) > 16:
+            raise kv.InvalidError("too many ranges")
+        return await write(tx)
 
     async def insert_after_validation(self, method, *args):
         response = await call(self, method, *args)
@@ -181,6 +187,7 @@ def test_ranges_of_different_versions_count_once_and_miss_no_insert(width, monke
     ):
         node.run("partition", "split", "--at", "k/20")
         monkeypatch.setattr(_connection.Connection, "call", insert_after_validation)
+        monkeypatch.setattr(_transaction.Transaction, "_write", refuse_many_ranges)
         db.transact(body)
         assert runs == [set(), {b"k/00/early"}, {b"k/00/early", b"k/00/late"}]
         assert db.get("done")
