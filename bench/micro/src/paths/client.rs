@@ -14,8 +14,8 @@ use kontiki_types::partition::{even_boundaries, initial_partitions};
 use kontiki_types::read::ReadData;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    Bytes, CallError, NodeId, OpResult, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Row, SessionId, Version, Write,
-    WriteReply,
+    Bytes, CallError, Level, NodeId, OpResult, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Row, SessionId, Version,
+    Write, WriteReply,
 };
 use tokio::runtime::Runtime;
 
@@ -91,6 +91,7 @@ impl Caller {
         let runtime = runtime.map_err(Failure::doing("starting the runtime"))?;
         let value = source().value();
         let map = PartitionMap::new(initial_partitions(&even_boundaries(PARTITIONS), &[NODE]), vec![]);
+        let map = PartitionMap { level: Level::NEWEST, ..map };
         let options = ClientOptions { seed: Some(SEED), ..ClientOptions::default() };
         let node = Arc::new(Willing { map, value: value.clone() });
         let client = runtime.block_on(async { Client::embedded(NODE, node, Arc::new(TcpDial), options) });
