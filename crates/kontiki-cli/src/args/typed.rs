@@ -87,7 +87,7 @@ fn options(command: &Command) -> Vec<&Arg> {
     command.get_arguments().chain(command.get_subcommands().flat_map(options)).collect()
 }
 
-/// Names the environment variable that a refused value came from. clap names only the option, which nobody has typed.
+/// Names the environment variable that a refused value came from. clap names only the option, which the user has not typed.
 fn naming_variable(mut error: clap::Error, command: &Command) -> clap::Error {
     let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue) else { return error };
     let value = OsString::from(value);

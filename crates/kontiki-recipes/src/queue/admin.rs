@@ -165,7 +165,8 @@ impl Queue {
         let now = clock::read(&self.client, &keys.below("jobs/")).boxed().await?;
         let mut stats = QueueStats { is_paused: self.client.get(keys.paused()).boxed().await?.is_some(), ..Default::default() };
 
-        let (mut rows, mut size_bytes) = (0, 0);
+        let mut rows = 0;
+        let mut size_bytes = 0;
         let mut pages = self.client.scan_pages(from_key(&keys, keys.below("dead/")));
         while let Some(page) = pages.try_next().await? {
             for row in &page.rows {

@@ -1,7 +1,7 @@
 //! Decides one step in a lane: which jobs start, which are filed, and where the hints move. This module does no I/O.
 //!
-//! **Invariant:** a line has a hint that is no later than its first job may start, unless that job is dead. Whoever else changes the
-//! front of a line therefore adds a hint with the time 0, which the next step moves. A needless hint does no harm.
+//! **Invariant:** a line has a hint that is no later than its first job may start, unless that job is dead. Any other write that changes
+//! the front of a line therefore adds a hint with the time 0, which the next step moves. A needless hint does no harm.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -41,6 +41,7 @@ pub(super) async fn serve(
         joined = Context::join(queue, reporter, concurrency).boxed() => joined?,
     };
 
+    // Each started job holds one of the worker's slots, which limits this channel.
     let (sender, mut starts) = unbounded_channel();
     let mut loops = FuturesUnordered::<BoxFuture<'_, Result<(), Error>>>::new();
     loops.extend([follow(context).boxed(), sweep::run(context).boxed(), adopter::run(context).boxed()]);

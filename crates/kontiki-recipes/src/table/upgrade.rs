@@ -188,7 +188,7 @@ impl Upgrade<'_> {
         let record = tx.row_before_writes(&table.schema_key).map_or(Version::ZERO, |record| record.version);
         let step = match stored.map(|row| self.parse(&row)).transpose()? {
             Some(position) if has_begun && self.seen.as_ref() != Some(&position) => Step::Overtaken(position),
-            // Whoever moves the position beyond the first row has revoked the witnesses.
+            // An upgrade revokes the witnesses before it moves the position beyond the first row.
             Some(position) if has_begun && position.next == table.rows.as_ref() && record != self.revoked_after => {
                 Step::Revoked(record)
             }

@@ -111,7 +111,7 @@ impl Witnesses {
         }
     }
 
-    /// Ends the leases of all handles. Whoever shuts out writers calls this after it has changed the record.
+    /// Ends the leases of all handles. A handle that shuts out writers calls this after it has changed the record.
     pub(super) async fn revoke(&self) -> Result<(), Error> {
         for witness in self.listed().await? {
             if let Some(row) = self.unchanged(&witness).await? {

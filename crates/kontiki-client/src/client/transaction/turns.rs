@@ -20,8 +20,12 @@ impl Transaction {
     /// Returns the keys to read again together with a busy key. Its row will be newer than the earlier reads, and those that are
     /// repeated at the same version need no validation.
     pub(super) fn reads_to_repeat(&self, busy: &[Bytes]) -> Vec<Bytes> {
+        let [key] = busy else { return Vec::new() };
+        if self.keys.len() > REPEATED_MAX {
+            return Vec::new();
+        }
+
         let view = self.client.router().view();
-        let ([key], true) = (busy, self.keys.len() <= REPEATED_MAX) else { return Vec::new() };
         let Some(home) = view.map.lookup(key) else { return Vec::new() };
 
         let is_small = |row: &Option<Row>| row.as_ref().is_some_and(|row| row.value.len() <= REPEATED_VALUE_BYTES_MAX);

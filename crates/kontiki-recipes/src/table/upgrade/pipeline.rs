@@ -1,4 +1,4 @@
-//! Rewrites rows that nobody else writes, in large pages and without transactions. The next page is read and changed while the
+//! Rewrites rows that have no other writer, in large pages and without transactions. The next page is read and changed while the
 //! previous one commits.
 //!
 //! **Invariant:** a page commits only if its range, the record and the position are unchanged, and its new unique values are free.

@@ -92,7 +92,7 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
     let system = plan.system().filter(|system| opens && (system.replica_on(this.node).is_some() || this.own.is_id_provisional()));
     let mut nodes: Vec<_> =
         plan.members.iter().map(|(id, addr)| NodeInfo { id: *id, addr: addr.clone(), ..NodeInfo::default() }).collect();
-    // A node that resumes the creation has asked nobody, and knows only that every member supports the floor.
+    // A node that resumes the creation has not asked its peers, and knows only that every member supports the floor.
     let mut level = if nodes.len() == 1 { this.level.known() } else { Level::OLDEST };
     if let Some(system) = system {
         let voters: Vec<_> = system.replicas.iter().map(|replica| replica.node).collect();
