@@ -317,11 +317,10 @@ impl Remote {
     }
 
     /// Sends one request, either over the stream that all calls share or as a separate gRPC call.
-    async fn ask(&self, question: Question, timeout: Duration, applies: bool) -> Result<Answered, CallError> {
+    async fn ask(&self, mut question: Question, timeout: Duration, applies: bool) -> Result<Answered, CallError> {
         // Pinned here, so that the enclosing future stores this future only once.
         let call = pin!(async {
             let until = self.deadline.unwrap_or_else(|| Instant::now() + timeout);
-            let mut question = question;
             let mut place = None;
             loop {
                 // A call that asks for an explanation (timing reports) must be unary. The explanation arrives in gRPC metadata,
@@ -386,7 +385,7 @@ impl Remote {
                 Answered::Pinned(observe::message(node.call(self.request(message, timeout)).await?))
             }
             Question::Clock(message) => Answered::Clock(observe::message(kv.clock(self.request(message, timeout)).await?)),
-            Question::Scan(message) => Answered::Scan(self.ask_for_page(message, timeout).await?),
+            Question::Scan(message) => Answered::Scan(Box::new(self.ask_for_page(*message, timeout).await?)),
         })
     }
 

@@ -33,6 +33,8 @@ fn generate(proto: &Path, out: &Path) {
     // Bytes fields share the message's buffer, so incoming values are not copied. Maps are ordered, so the same message
     // always encodes to the same bytes.
     let config = tonic_prost_build::configure().bytes(".").btree_map(".").codec_path("crate::codec::Codec").out_dir(out);
+    // Every call on a stream is as large as the largest kind, and its futures hold many copies.
+    let config = config.boxed(".kontiki.v1.StreamCall.request.scan").boxed(".kontiki.v1.StreamAnswer.response.scan");
     // An empty call takes two bytes on the wire. Boxing stops a message with millions of them from using hundreds of bytes
     // of memory for each.
     config.boxed(".kontiki.v1.PeerCall.message").compile_fds(descriptors).expect("tonic takes what protox made");

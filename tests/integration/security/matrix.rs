@@ -256,7 +256,7 @@ impl Wire {
             Call::Clock => Question::Clock(v1::ClockRequest { key: "b/1".into(), route, ..Default::default() }),
             Call::Scan(start, end) => {
                 let scan = v1::ScanRequest { start: start.into(), end: end.into(), route, ..Default::default() };
-                Question::Scan(scan)
+                Question::Scan(Box::new(scan))
             }
             Call::Changes(start, end) => {
                 let range = KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_bytes(), end.as_bytes());
@@ -303,7 +303,7 @@ impl Wire {
             Question::Validate(_) | Question::Step(_) => unreachable!("see `transactions`"),
             Question::Pinned(_) => unreachable!("see `etcd`"),
             Question::Scan(message) if !self.in_stream || message.route.is_none() => {
-                kv.scan(self.request(message)).await?.into_inner().map_ok(drop).try_collect().await
+                kv.scan(self.request(*message)).await?.into_inner().map_ok(drop).try_collect().await
             }
             question @ Question::Scan(_) => self.streamed(question, Bytes::new()).await,
             question if self.in_stream => self.streamed(question, Bytes::new()).await,

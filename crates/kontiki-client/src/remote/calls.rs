@@ -122,11 +122,9 @@ impl Endpoint for Remote {
     fn read_short_page(&self, route: Route, level: ReadLevel, scan: Scan, timeout: Duration) -> Answer<ReadReply> {
         let this = self.clone();
         Box::pin(async move {
-            match this
-                .ask_for_rows(route.partition, || convert::scan_request(route, &level, &scan).map(Question::Scan), timeout)
-                .await?
-            {
-                Answered::Scan(page) => convert::reply_of_scan(page),
+            let question = || convert::scan_request(route, &level, &scan).map(Box::new).map(Question::Scan);
+            match this.ask_for_rows(route.partition, question, timeout).await? {
+                Answered::Scan(page) => convert::reply_of_scan(*page),
                 _ => Err(wrong_response_type(false)),
             }
         })

@@ -1088,7 +1088,7 @@ pub mod stream_call {
         Pinned(super::PinnedRequest),
         /// A `Scan` call with a `route`, which returns one page. Needs cluster level 18.
         #[prost(message, tag = "12")]
-        Scan(super::ScanRequest),
+        Scan(::prost::alloc::boxed::Box<super::ScanRequest>),
     }
 }
 /// A batch of responses that were ready at the same time.
@@ -1146,7 +1146,7 @@ pub mod stream_answer {
         Pinned(super::PinnedResponse),
         /// The response to `scan`.
         #[prost(message, tag = "12")]
-        Scan(super::ScanResponse),
+        Scan(::prost::alloc::boxed::Box<super::ScanResponse>),
         /// The call failed.
         #[prost(message, tag = "15")]
         Failure(super::Failure),

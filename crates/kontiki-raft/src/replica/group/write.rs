@@ -17,6 +17,7 @@ use tokio::time::{Duration, Instant};
 use super::{Group, LOCK_WAIT_MAX, unexpected};
 use crate::log::read_queue::ReadKind;
 use crate::replica::claims::Claim;
+use crate::replica::lock_waits::Turn;
 use crate::replica::proposer::overloaded;
 use crate::replica::survey::Surveyed;
 use crate::replica::timeline::Causes;
@@ -26,6 +27,13 @@ use crate::replica::timeline::Causes;
 const PREPARE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the `Commit` of a read barrier waits for write intents. Meanwhile it holds read locks in other partitions.
 const BARRIER_WAIT: Duration = Duration::from_millis(250);
+
+/// What a step holds from its first lock conflict on. It is boxed, because most steps have none.
+struct LockWait {
+    until: Instant,
+    turn: Option<Turn>,
+    _claim: Option<Claim>,
+}
 
 impl Group {
     /// Replicates and applies one write, and returns its reply. Works only on the leader. The caller must check the limits.
@@ -106,22 +114,21 @@ impl Group {
         if let Some(lookups) = Lookups::of(&step) {
             surveyed.weight = Box::pin(self.inner.surveyor.weigh(lookups, surveyed.weight)).await?;
         }
-        let Surveyed { queue_timeout, mut reserved, weight } = surveyed;
         if !is_blind_put(&step) && self.reader().is_engine_damaged() {
             Box::pin(self.refuse_if_unreadable(&step)).await?;
         }
 
         // Locks are checked when the entry is applied. A step that meets one is handed back, and proposed again once it is
         // released.
-        let mut waiting = None;
-        let mut turn = None;
+        let mut waiting = None::<Box<LockWait>>;
         loop {
             if let Step::Txn(_, step) = &step {
                 self.inner.lock_waits.yield_to_expiry(step).await;
             }
 
             let timestamp = if step.needs_time() { Some(Box::pin(self.inner.lease_time.timestamp()).await?) } else { None };
-            let holder = match self.shared().proposer.step(step, weight, after, timestamp, queue_timeout).await {
+            let holder = match self.shared().proposer.step(step, surveyed.weight, after, timestamp, surveyed.queue_timeout).await
+            {
                 Ok((StepReply::Locked(holder), Some(returned))) => {
                     step = *returned;
                     holder
@@ -131,18 +138,21 @@ impl Group {
                 Err(error @ CallError::Retry(Retry::Overloaded { .. })) => {
                     return Err(Box::pin(self.shared().refusal(error)).await);
                 }
-                Err(error) => return Err(self.shared().named(error).await),
+                Err(error) => return Err(Box::pin(self.shared().named(error)).await),
             };
 
             // Release the reserved memory before waiting, because the lock's holder may need it in order to finish.
-            drop(reserved.take());
+            drop(surveyed.reserved.take());
             let claim = || match &step {
                 Step::Write(write) => Some(self.claim(write.ops.iter())),
                 Step::Txn(_, step) => step.part().map(|part| self.claim(part.ops())),
                 Step::Ends(..) | Step::Pinned(_) => None,
             };
-            let until = waiting.get_or_insert_with(|| (Instant::now() + wait.min(LOCK_WAIT_MAX), claim())).0;
-            let released = Box::pin(self.inner.lock_waits.wait_for_turn(&step, holder, &mut turn, until));
+            let waiting = waiting.get_or_insert_with(|| {
+                Box::new(LockWait { until: Instant::now() + wait.min(LOCK_WAIT_MAX), turn: None, _claim: claim() })
+            });
+            let until = waiting.until;
+            let released = Box::pin(self.inner.lock_waits.wait_for_turn(&step, holder, &mut waiting.turn, until));
             if Instant::now() >= until || blocked(Some(Blocker::Txn(holder)), released).await.is_err() {
                 return Ok(StepReply::Locked(holder));
             }

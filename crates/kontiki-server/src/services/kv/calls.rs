@@ -96,7 +96,7 @@ impl KvService {
             Some(Question::Validate(request)) => self.answer_validate(request, time).await.map(Answer::Validate),
             Some(Question::Step(request)) => self.answer_step(request, time).await.map(Answer::Step),
             Some(Question::Pinned(request)) => self.answer_pinned(request, time).await.map(Answer::Pinned),
-            Some(Question::Scan(request)) => Box::pin(self.answer_scan(request, time)).await.map(Answer::Scan),
+            Some(Question::Scan(request)) => Box::pin(self.answer_scan(*request, time)).await.map(Box::new).map(Answer::Scan),
             None => Err(failed(Reject::invalid(
                 "the call has no request that this node knows; give it one of get, batch_get, put, delete, write, clock, validate",
             ))),
