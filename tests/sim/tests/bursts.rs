@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use kontiki_client::WriteBatch;
 use kontiki_testing::{Cluster, Outcome};
-use kontiki_types::{ErrorKind, limits};
+use kontiki_types::pinned::{Block, Call, Change, Compare, NO_LEASE, Op, PinnedStep, Put, Relation, Target, Txn};
+use kontiki_types::{ErrorKind, KeyRange, limits};
 use tokio::time::sleep;
 
 /// Returns the sum of the series of a metric on the first node.
@@ -70,6 +71,34 @@ fn conditions_that_would_read_too_much_are_refused() {
 
         assert!(client.get("a").await?.is_none());
         client.write(write.if_unchanged("blob/", "blob0", since).if_exists("blob/1")).await?;
+
+        // The first of these conditions that finds a value ends the write.
+        let absent = (0..1000).fold(WriteBatch::new().put("a", ""), |batch, _| batch.if_absent("blob/1"));
+        assert_eq!(client.write(absent).await.expect_err("the key exists").kind(), ErrorKind::ConditionFailed);
+        Ok(())
+    });
+}
+
+#[test]
+fn etcd_comparisons_that_would_read_too_much_are_refused() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?.pin_namespace("etcd").await?;
+        let put_if = |compares: Vec<Compare>| {
+            let value = Some(vec![7_u8; limits::VALUE_BYTES_MAX].into());
+            let put = Put { key: "blob/1".into(), value, lease: Some(NO_LEASE), with_previous: false };
+            let txn = Txn::from(Block { compares, success: vec![Op::Put(put)], ..Block::default() });
+            Call::Change(PinnedStep { request: None, change: Change::Txn(txn) })
+        };
+        client.pinned(put_if(Vec::new())).await.expect("puts");
+
+        for range in [KeyRange::of_key(b"blob/1"), KeyRange::all()] {
+            let exists = Compare { range, relation: Relation::Greater, target: Target::Version(0) };
+            let error = client.pinned(put_if(vec![exists.clone(); 1000])).await.expect_err("it would read a gigabyte");
+            assert!(error.to_string().contains(&limits::CONDITION_BYTES_MAX.to_string()), "{error}");
+
+            let answer = client.pinned(put_if(vec![exists; 20])).await.expect("it is within the limit");
+            assert!(answer.body.is_ok(), "{answer:?}");
+        }
         Ok(())
     });
 }

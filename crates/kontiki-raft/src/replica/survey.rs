@@ -113,8 +113,9 @@ impl Surveyor {
         if let Change::Txn(txn) = &pinned.change
             && (txn.blocks.len() > 1 || txn.compares().next().is_some())
         {
-            if self.run_survey(survey, usize::MAX).await.kept_bytes() == 0 {
-                return Ok(Survey::default());
+            let all = self.run_survey(survey, usize::MAX).await;
+            if all.kept_bytes() == 0 || all.condition_bytes() > CONDITION_BYTES_MAX {
+                return Ok(all);
             }
             survey = self.survey_of_chosen_branches(txn).await?;
         }

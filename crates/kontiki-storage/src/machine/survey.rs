@@ -157,13 +157,16 @@ impl Survey {
                 has_range = true;
             }
         }
-        self.condition_keys += if has_range { CONDITION_KEYS_MAX } else { 0 };
+        self.condition_keys = self.condition_keys.saturating_add(if has_range { CONDITION_KEYS_MAX } else { 0 });
 
         let reach = Reach { kept_max: DELETE_RANGE_KEYS_MAX, ..Reach::reading(DELETE_RANGE_KEYS_MAX) };
         ops.filter(|op| matches!(op, Op::DeleteRange { .. })).for_each(|op| self.add(op.span(), Version::MAX, reach));
     }
 
     fn add_pinned(&mut self, descriptor: &Descriptor, change: &pinned::Change) {
+        // The comparisons of an etcd transaction may cover any number of keys.
+        self.condition_keys = usize::MAX;
+
         let namespace = key::namespace_of(&descriptor.range.start);
         let mut add = |range: &KeyRange, reach| {
             if !range.is_one_key() {
@@ -175,7 +178,8 @@ impl Survey {
             pinned::Change::Import(pinned::Import::Copy { range, .. }) => add(range, Reach::reading(usize::MAX)),
             pinned::Change::Txn(txn) => {
                 for (at, block) in txn.blocks.iter().enumerate() {
-                    block.compares.iter().for_each(|compare| add(&compare.range, Reach::reading(UNCERTAIN_KEYS_MAX)));
+                    let compared = Reach { conditions: 1, ..Reach::reading(UNCERTAIN_KEYS_MAX) };
+                    block.compares.iter().for_each(|compare| add(&compare.range, compared));
                     let is_unconditional = block.compares.is_empty();
                     let live_max = if at == 0 && is_unconditional { usize::MAX } else { UNCERTAIN_KEYS_MAX };
                     for op in block.success.iter().chain(block.failure.iter().filter(|_| !is_unconditional)) {

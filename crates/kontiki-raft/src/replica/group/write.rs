@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use kontiki_observe::{Blocker, blocked};
 use kontiki_storage::locks::Locks;
-use kontiki_storage::machine::{Access, Lookups, Survey};
+use kontiki_storage::machine::{Access, Survey};
 use kontiki_storage::simulation;
 use kontiki_types::report::{Millis, StageTime};
 use kontiki_types::txn::{Spans, Step, StepReply, Txn, TxnStep};
@@ -111,7 +111,7 @@ impl Group {
         if let Some(survey) = Survey::of(&self.reader().descriptor(), &step) {
             surveyed = Box::pin(self.inner.surveyor.survey(&step, survey, queue_timeout)).await?;
         }
-        if let Some(lookups) = Lookups::of(&step) {
+        if let Some(lookups) = self.reader().lookups(&step) {
             surveyed.weight = Box::pin(self.inner.surveyor.weigh(lookups, surveyed.weight)).await?;
         }
         if !is_blind_put(&step) && self.reader().is_engine_damaged() {

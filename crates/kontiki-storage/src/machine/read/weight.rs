@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kontiki_types::limits::{self, CONDITION_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
+use kontiki_types::limits::{self, CONDITION_BYTES_MAX, PINNED_RAISED_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
 use kontiki_types::txn::Step;
-use kontiki_types::{CallError, Condition, Op, Reject, Version};
+use kontiki_types::{CallError, Condition, NamespaceId, Op, Reject, Version, key, pinned};
 
 use super::MachineReader;
 use crate::engine::Engine;
@@ -16,6 +16,8 @@ use crate::mvcc;
 
 /// So many conditions on single keys cannot exceed the limit, and are not measured.
 const UNMEASURED_CONDITIONS_MAX: usize = CONDITION_BYTES_MAX / VALUE_BYTES_MAX;
+/// The same for the comparisons of an etcd transaction, whose values may be larger.
+const UNMEASURED_COMPARES_MAX: usize = CONDITION_BYTES_MAX / PINNED_RAISED_BYTES_MAX;
 /// The most keys that are looked up on a thread that must not block.
 const CACHED_KEYS_MAX: usize = 16;
 /// Reading this many bytes costs about as much as writing one.
@@ -53,27 +55,36 @@ struct Uses {
     touches: usize,
 }
 
+/// Returns whether a condition fails if it finds a value. The first failure ends a write, so all
+/// such conditions together read at most one value.
+fn requires_absence(condition: &Condition<Bytes>) -> bool {
+    match condition {
+        Condition::Absent { .. } => true,
+        Condition::VersionIs { version, .. } => *version == Version::ZERO,
+        _ => false,
+    }
+}
+
 impl Lookups {
-    /// Returns `None` if the step needs no lookup, as most do.
-    pub fn of(step: &Step<Bytes>) -> Option<Self> {
-        match step {
-            Step::Write(write) => Self::of_parts(write.conditions.iter(), write.conditions.len(), write.ops.iter()),
-            Step::Txn(_, step) => {
-                let part = step.part().filter(|part| !part.is_read_barrier())?;
-                Self::of_parts(part.conditions(), part.conditions.len(), part.ops())
-            }
-            Step::Ends(..) | Step::Pinned(_) => None,
+    fn of_compares(txn: &pinned::Txn, namespace: NamespaceId) -> Option<Self> {
+        let ranges = || txn.compares().map(|compare| &compare.range).filter(|range| range.is_one_key());
+        ranges().nth(UNMEASURED_COMPARES_MAX)?;
+
+        let mut lookups = Self::default();
+        for range in ranges() {
+            lookups.0.entry(key::internal(namespace, &range.start)).or_default().conditions += 1;
         }
+        Some(lookups)
     }
 
-    fn of_parts<'a>(
-        conditions: impl Iterator<Item = &'a Condition<Bytes>>,
-        condition_count: usize,
+    fn of_parts<'a, C: Iterator<Item = &'a Condition<Bytes>>>(
+        conditions: impl Fn() -> C,
         ops: impl Iterator<Item = &'a Op<Bytes>>,
     ) -> Option<Self> {
         let mut lookups = None::<Self>;
-        if condition_count > UNMEASURED_CONDITIONS_MAX {
-            for span in conditions.map(Condition::span).filter(|span| span.is_one_key()) {
+        let reading = || conditions().filter(|condition| !requires_absence(condition));
+        if reading().count() > UNMEASURED_CONDITIONS_MAX {
+            for span in reading().map(Condition::span).filter(|span| span.is_one_key()) {
                 lookups.get_or_insert_default().0.entry(span.start).or_default().conditions += 1;
             }
         }
@@ -100,6 +111,23 @@ impl Lookups {
 }
 
 impl MachineReader {
+    /// Returns the keys that must be looked up to weigh a step, or `None` if its values cannot
+    /// exceed the limit, as for most steps.
+    pub fn lookups(&self, step: &Step<Bytes>) -> Option<Lookups> {
+        match step {
+            Step::Write(write) => Lookups::of_parts(|| write.conditions.iter(), write.ops.iter()),
+            Step::Txn(_, step) => {
+                let part = step.part().filter(|part| !part.is_read_barrier())?;
+                Lookups::of_parts(|| part.conditions(), part.ops())
+            }
+            Step::Pinned(step) => {
+                let pinned::Change::Txn(txn) = &step.change else { return None };
+                Lookups::of_compares(txn, key::namespace_of(&self.descriptor().range.start))
+            }
+            Step::Ends(..) => None,
+        }
+    }
+
     /// Like [`MachineReader::weigh`], but returns `None` instead of blocking.
     pub fn weigh_cached(&self, lookups: &Lookups) -> Option<Weight> {
         if lookups.0.len() > CACHED_KEYS_MAX {
