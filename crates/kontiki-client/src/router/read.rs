@@ -46,10 +46,13 @@ fn aim_of(level: &ReadLevel, call: &Call) -> Aim {
 }
 
 /// Returns the level to ask of one replica.
-fn level_at(call: &Call, level: &ReadLevel, target: &Target) -> ReadLevel {
+fn level_at(call: &Call, level: &ReadLevel, target: &Target, needs_turn: bool) -> ReadLevel {
     let confirmed = call.confirmed.as_ref().filter(|_| *level == ReadLevel::Linearizable);
     confirmed
-        .and_then(|confirmed| confirmed.take(target.route, target.node))
+        .and_then(|confirmed| {
+            let witnessed = if needs_turn { confirmed.take_witness(target.route) } else { None };
+            confirmed.take(target.route, target.node).or(witnessed)
+        })
         .unwrap_or_else(|| level_for(level, target.partition))
 }
 
@@ -243,7 +246,8 @@ impl Router {
             let (target, read) = self.target(call, aim, &place).await?;
 
             // Only the leader grants the turn on a busy key.
-            if call.turns.as_ref().is_some_and(|turns| turns.needs_leader(&read)) {
+            let needs_turn = call.turns.as_ref().is_some_and(|turns| turns.needs_leader(&read));
+            if needs_turn {
                 has_tried_follower = true;
                 if std::mem::replace(&mut aim, Aim::Leader) != Aim::Leader {
                     continue;
@@ -259,12 +263,16 @@ impl Router {
                 let node = follower.0;
                 let confirmed = call.confirmed.as_ref().filter(|_| call.trusts_followers);
                 let asked = confirmed.and_then(|confirmed| confirmed.take_follower(target.route, node));
+                let is_linearizable = asked.is_none();
                 let asked = asked.unwrap_or(ReadLevel::Linearizable);
 
                 let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, asked, read, time);
                 let Some(reply) = Box::pin(self.ask_follower(call, &target, follower, send)).await else { continue };
                 if let Some(confirmed) = confirmed {
                     confirmed.insert(target.route, node, reply.clock);
+                }
+                if is_linearizable && let Some(confirmed) = &call.confirmed {
+                    confirmed.insert_witness(target.route, node, reply.clock);
                 }
                 return Ok(self.served(&target, reply));
             }
@@ -286,7 +294,7 @@ impl Router {
                 continue;
             }
 
-            let asked = level_at(call, level, &target);
+            let asked = level_at(call, level, &target, needs_turn);
             let turns = call.turns.clone();
             let send = |time| match turns {
                 Some(turns) => turns.read(&target, asked, read, time),
@@ -294,7 +302,8 @@ impl Router {
             };
             let error = match self.attempt(call, &target, aim, false, send).await {
                 Ok(Ok(reply)) => {
-                    // Outside of the follower's path above, only a leader answers a linearizable read.
+                    // Outside of the follower's path above, a leader has answered, or a replica that
+                    // has reached the version of a linearizable read.
                     if let (Some(confirmed), ReadLevel::Linearizable) = (&call.confirmed, level) {
                         confirmed.insert(target.route, target.node, reply.clock);
                     }

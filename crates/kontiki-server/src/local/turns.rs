@@ -1,7 +1,7 @@
 //! Serves the reads of transactions, which wait for their turns on busy keys (`state/turns.rs`).
 //!
-//! Such a call reads twice. The first read authorizes it and asks the quorum, so that neither happens during a turn. The second
-//! returns what the previous holders have written.
+//! Such a call is authorized and asks the quorum first, so that neither happens during a turn. It
+//! then reads what the previous holders have written.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use kontiki_client::{Answer, Endpoint as _};
 use kontiki_types::command::Route;
 use kontiki_types::read::ReadData;
 use kontiki_types::txn::{TURNS_MAX, TurnRequest, turn_keys};
-use kontiki_types::{CallError, Read, ReadLevel, ReadReply, Retry, Token, Version};
+use kontiki_types::{CallError, Read, ReadLevel, ReadReply, Retry, Token, Version, limits};
 use tokio::time::Instant;
 
 use super::Local;
@@ -60,6 +60,23 @@ impl Local {
         Ok((ReadReply { clock: Version::ZERO, age_ms: 0, data: ReadData::Values(Vec::new()) }, Vec::new()))
     }
 
+    /// Authorizes a read, and returns a token that satisfies its level and needs no further wait.
+    async fn confirm(&self, route: Route, level: ReadLevel, read: &Read, timeout: Duration) -> Result<Token, CallError> {
+        let clock = self.this.replicas.get(route.partition).map(|group| group.reader().clock());
+        if let ReadLevel::AtLeast(token) = &level
+            && clock.is_some_and(|clock| token.at(route.partition) <= clock)
+            && !self.this.authorizer.lags_behind(&self.origin)
+        {
+            limits::check_read(read)?;
+            self.authorize_read("read", route, read)?;
+            return Ok(token.clone());
+        }
+
+        let mut token = Token::default();
+        token.observe(route.partition, self.read(route, level, read.clone(), timeout).await?.clock);
+        Ok(token)
+    }
+
     /// Reads after taking the turns of the keys at the positions `busy`.
     async fn read_busy(
         &self,
@@ -73,8 +90,7 @@ impl Local {
         let since = Instant::now();
         let keys = turn_keys(read);
         let left = || timeout.saturating_sub(since.elapsed());
-        let mut token = Token::default();
-        token.observe(route.partition, self.read(route, level, read.clone(), timeout).await?.clock);
+        let token = self.confirm(route, level, read, timeout).await?;
 
         let contender = Contender {
             transaction: turn.transaction,
