@@ -42,7 +42,8 @@ pub(super) enum Method {
 /// The result of one timed run.
 pub(super) struct Turn {
     pub(super) per_second: f64,
-    /// Each instance's share of the commits. The instance whose node leads the most partitions comes first.
+    /// Each instance's share of the commits, as if all had equally many callers. The instance whose
+    /// node leads the most partitions comes first.
     pub(super) percent: [f64; INSTANCES],
     /// The 99th percentile of the time of a transfer, in ms.
     pub(super) p99_ms: f64,
@@ -177,10 +178,12 @@ impl Bank {
         }
 
         let mut by_instance = [0; INSTANCES];
+        let mut callers_at = [0_u32; INSTANCES];
         let mut all = Counts::default();
         for (at, counts) in tasks.join_all().await {
             let counts = counts?;
             by_instance[at] += counts.in_time;
+            callers_at[at] += 1;
             all.in_time += counts.in_time;
             all.committed += counts.committed;
             all.starved += counts.starved;
@@ -196,7 +199,9 @@ impl Bank {
         let leaders = leaders::of_user_partitions(&first.client).await?;
         let mut order: [usize; INSTANCES] = std::array::from_fn(|at| at);
         order.sort_by_key(|at| Reverse(leaders.iter().filter(|node| **node == *at as u64 + 1).count()));
-        let percent = order.map(|at| 100.0 * f64::from(by_instance[at]) / f64::from(all.in_time.max(1)));
+        let per_caller = order.map(|at| f64::from(by_instance[at]) / f64::from(callers_at[at]));
+        let total = per_caller.iter().sum::<f64>().max(f64::MIN_POSITIVE);
+        let percent = per_caller.map(|commits| 100.0 * commits / total);
         let p99_ms = percentile_99(all.times).as_secs_f64() * 1000.0;
         Ok(Turn { per_second: f64::from(all.in_time) / window.as_secs_f64(), percent, p99_ms, starved: all.starved })
     }
