@@ -2,9 +2,12 @@
 //! UTF-16.
 
 use std::borrow::Cow;
-use std::io::Read;
+use std::io::{self, Read};
 
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs::{DecoderResult, UTF_8};
+
+/// The size of the read buffer for files and pipes.
+const BUFFER_BYTES: usize = 256 * 1024;
 
 /// Strips surrounding whitespace and one pair of quotes from a setting. The quotes are still present if no shell has processed
 /// the value, as in the lists of Compose files.
@@ -19,20 +22,44 @@ pub fn unquoted(text: &str) -> Option<&str> {
     between('"').or_else(|| between('\''))
 }
 
-/// Drops a byte-order mark, and converts the UTF-16 that it announces to UTF-8. Other bytes pass unchanged.
-pub fn as_utf8(from: impl Read) -> impl Read {
-    DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(from)
+/// Reads UTF-8, or UTF-16 with a byte-order mark, and passes it to `take` piece by piece, without
+/// the mark. At a malformed character, it passes on what precedes it, and fails with `InvalidData`.
+pub fn read(mut from: impl Read, mut take: impl FnMut(String) -> io::Result<()>) -> io::Result<()> {
+    let mut decoder = UTF_8.new_decoder();
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut line = 1;
+    loop {
+        let length = match from.read(&mut buffer) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            read => read?,
+        };
+        let is_last = length == 0;
+
+        let capacity = decoder.max_utf8_buffer_length_without_replacement(length);
+        let mut piece = String::with_capacity(capacity.expect("invariant: the buffer is small"));
+        let (result, _) = decoder.decode_to_string_without_replacement(&buffer[..length], &mut piece, is_last);
+        line += piece.bytes().filter(|byte| *byte == b'\n').count();
+        take(piece)?;
+
+        if result != DecoderResult::InputEmpty {
+            let why = format!("line {line} is not {} text; save it as UTF-8", decoder.encoding().name());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
+        if is_last {
+            return Ok(());
+        }
+    }
 }
 
-/// Decodes a text file in UTF-8, or in UTF-16 with a byte-order mark.
+/// Decodes a whole text file. See [`read`].
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let mut utf8 = Vec::new();
-    as_utf8(bytes).read_to_end(&mut utf8).map_err(|error| error.to_string())?;
-    String::from_utf8(utf8).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = 1 + valid.iter().filter(|byte| **byte == b'\n').count();
-        format!("line {line} is not UTF-8 text; save it as UTF-8")
-    })
+    let mut text = String::new();
+    let append = |piece: String| {
+        text.push_str(&piece);
+        Ok(())
+    };
+    read(bytes, append).map_err(|error| error.to_string())?;
+    Ok(text)
 }
 
 /// Escapes the characters with which a text could control a terminal, and keeps line breaks and tabs. JSON keeps its meaning, because
@@ -94,6 +121,15 @@ mod tests {
         }
         assert_eq!(decode(b"").as_deref(), Ok(""));
         assert!(decode(b"a = 1\nb = \"\xe5\"").expect_err("Latin-1").contains("line 2 is not UTF-8"));
+    }
+
+    #[test]
+    fn broken_utf16_is_named_and_a_real_replacement_character_is_kept() {
+        let saved = |unit: u16| [0xfeff, 0x0a, unit, 0x61].map(u16::to_le_bytes).concat();
+        assert_eq!(decode(&saved(0xfffd)).as_deref(), Ok("\n\u{fffd}a"));
+        for broken in [saved(0xd800), saved(0xdc00), saved(0xd800)[..6].to_vec(), saved(0x61)[..7].to_vec()] {
+            assert_eq!(decode(&broken).expect_err("broken"), "line 2 is not UTF-16LE text; save it as UTF-8");
+        }
     }
 
     #[test]

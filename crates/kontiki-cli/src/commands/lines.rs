@@ -16,10 +16,7 @@ use crate::args::low::Foreign;
 use crate::checkpoint::{Checkpoint, Fingerprint};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::text::as_utf8;
-
-/// The size of the read buffer for files and pipes.
-const BUFFER_BYTES: usize = 256 * 1024;
+use crate::text;
 
 /// A row of the input, with the input position after it.
 #[derive(Debug)]
@@ -99,7 +96,7 @@ impl Lines {
     pub async fn skip_to(&mut self, checkpoint: &Checkpoint) -> Result<(), Failure> {
         let mut left = checkpoint.offset_bytes;
         while left > 0 {
-            let buffer = self.reader.fill_buf().await.map_err(|error| Failure::file(format!("reading {}", self.name), &error))?;
+            let buffer = self.reader.fill_buf().await.map_err(|error| unreadable(&self.name, &error))?;
             let take = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
             if take == 0 {
                 break;
@@ -146,7 +143,7 @@ impl Lines {
     /// Reads up to the end of the next object. Returns `false` at the end of the input.
     async fn read_object(&mut self) -> Result<bool, Failure> {
         loop {
-            let buffer = self.reader.fill_buf().await.map_err(|error| Failure::file(format!("reading {}", self.name), &error))?;
+            let buffer = self.reader.fill_buf().await.map_err(|error| unreadable(&self.name, &error))?;
             if buffer.is_empty() {
                 return self.objects.finish().map(|()| false).map_err(|reason| self.wrong(&reason));
             }
@@ -177,21 +174,21 @@ impl Lines {
     }
 }
 
+fn unreadable(name: &str, error: &io::Error) -> Failure {
+    match error.kind() {
+        io::ErrorKind::InvalidData => Failure::usage(format!("{name} cannot be read: {error}")),
+        _ => Failure::file(format!("reading {name}"), error),
+    }
+}
+
 /// Reads an input as UTF-8, to which checkpoints refer. It has a thread of its own, which a silent pipe may block until the exit.
 fn read_in_background(input: impl Read + Send + 'static) -> impl AsyncBufRead + Send + Unpin {
     let (chunks, mut received) = mpsc::channel::<io::Result<Bytes>>(2);
     std::thread::spawn(move || {
-        let mut input = as_utf8(input);
-        let mut buffer = vec![0; BUFFER_BYTES];
-        loop {
-            let chunk = match input.read(&mut buffer) {
-                Ok(0) => return,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                read => read.map(|length| Bytes::copy_from_slice(&buffer[..length])),
-            };
-            if chunks.blocking_send(chunk).is_err() {
-                return;
-            }
+        let send = |chunk| chunks.blocking_send(chunk).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
+        if let Err(error) = text::read(input, |piece| send(Ok(piece.into()))) {
+            // This fails only if the import has ended.
+            let _ = send(Err(error));
         }
     });
     StreamReader::new(futures::stream::poll_fn(move |context| received.poll_recv(context)))
@@ -307,9 +304,16 @@ mod tests {
 
     #[tokio::test]
     async fn text_in_another_encoding_is_named_and_not_guessed() {
-        let mut lines = Lines::new("rows.jsonl", &b"{\"key\":\"a\",\"value\":\"\xe5\"}"[..], None);
-        let error = lines.next().await.expect_err("Latin-1");
-        assert!(error.message.contains("not UTF-8 text (at byte 21); save the file as UTF-8"), "{error}");
+        let start = "\u{feff}{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"";
+        let latin1 = [start.as_bytes(), b"\xe5\"}"].concat();
+        let lone_surrogate = start.encode_utf16().chain([0xd800, 0x22, 0x7d]).flat_map(u16::to_be_bytes).collect();
+        for (bytes, encoding) in [(latin1, "UTF-8"), (lone_surrogate, "UTF-16BE")] {
+            let mut lines = Lines::new("rows.jsonl", io::Cursor::new(bytes), None);
+            assert!(lines.next().await.expect("the first row is whole").is_some());
+            let error = lines.next().await.expect_err("malformed");
+            assert!(error.message.contains(&format!("line 2 is not {encoding} text")), "{error}");
+            assert_eq!(error.exit as u8, 2);
+        }
     }
 
     #[tokio::test]

@@ -25,9 +25,6 @@ pub enum Parsed {
 /// Parses the text of one object.
 pub fn parse(text: &[u8], from: Option<Foreign>, encoding: Encoding) -> Result<Parsed, String> {
     let object: Object = serde_json::from_slice(text).map_err(|error| {
-        if let Err(error) = std::str::from_utf8(text) {
-            return format!("it is not UTF-8 text (at byte {}); save the file as UTF-8", error.valid_up_to() + 1);
-        }
         let why = error.to_string().replace(" at line 1 column ", " at byte ").replace(" at line ", " at its line ");
         format!("it does not parse as a JSON object ({why})")
     })?;
