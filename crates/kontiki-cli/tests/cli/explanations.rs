@@ -91,3 +91,11 @@ async fn bad_options_are_refused_before_anything_starts() {
         assert!(code == Some(2) && err.contains(words) && !data.exists(), "{option} {value}: {code:?} {err}");
     }
 }
+
+#[tokio::test]
+async fn a_reserve_above_the_size_of_the_volume_is_refused() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let args = ["server", "--disk-reserve", "1000000TiB", "--listen", "127.0.0.1:0", "--data"];
+    let (code, _, err) = run(crate::command(&args).arg(folder.path().join("data"))).await;
+    assert!(code == Some(2) && err.contains("MiB, and the volume has only"), "{code:?} {err}");
+}

@@ -2,6 +2,7 @@
 
 use kontiki_raft::{LogRetention, SnapshotOptions};
 use kontiki_storage::log::LogOptions;
+use kontiki_types::{Error, ErrorKind};
 
 use super::options::NodeOptions;
 
@@ -42,6 +43,19 @@ pub(crate) fn fit(options: &NodeOptions, bytes: u64) -> Fitted {
     snapshots.disk_reserve_bytes = snapshots.disk_reserve_bytes.min(share(4));
 
     Fitted { log, log_retention, snapshots, memtable_bytes_max: usize::try_from(share(64)).unwrap_or(usize::MAX) }
+}
+
+/// Refuses a reserve with which the volume would count as full even if it were empty.
+pub(crate) fn check_reserve(reserve_bytes: u64, volume_bytes: u64) -> Result<(), Error> {
+    if reserve_bytes < volume_bytes {
+        return Ok(());
+    }
+    let why = format!(
+        "disk_reserve is {} MiB, and the volume has only {} MiB, so no data could be written; give a smaller reserve, or none",
+        reserve_bytes / MIB,
+        volume_bytes / MIB
+    );
+    Err(Error::new(ErrorKind::Config, why))
 }
 
 /// Returns the space that must stay free for the log and for compactions, without which not even a delete frees anything. No

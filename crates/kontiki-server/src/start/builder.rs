@@ -309,7 +309,7 @@ impl NodeBuilder {
     }
 
     /// With less free disk space than this, the disk counts as full, and writes that add data are refused. Default: 128 MiB plus the
-    /// size of the data, but at most 2 GiB or a quarter of the volume.
+    /// size of the data, but at most 2 GiB or a quarter of the volume. It must be smaller than the volume.
     pub fn disk_reserve(mut self, bytes: u64) -> Self {
         self.options.disk_reserve = Some(bytes);
         self

@@ -12,6 +12,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::base::env::{DataDir, Env};
 use crate::base::memory::Memory;
 use crate::base::options::{NodeOptions, TlsOnly};
+use crate::base::volume;
 use crate::cluster::access::exposure::Exposure;
 use crate::cluster::members::level;
 use crate::cluster::replicas::checks;
@@ -217,6 +218,12 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
     let seed = env.seed;
     env.blocking(move || {
         let dir = dirs.open(&options.data_dir)?;
+        if let Some(reserve) = options.disk_reserve
+            && let Ok(Some(volume_bytes @ 1..)) = dir.root().and_then(|disk| disk.total_bytes())
+        {
+            volume::check_reserve(reserve, volume_bytes)?;
+        }
+
         let mut readmitted = Readmitted::resume(dir.as_ref())?;
         let any_node = finds_itself.then(|| NodeOptions { node_id: NodeId(1), members: Vec::new(), ..options.clone() });
         let mut known = Identity::open(dir.as_ref(), any_node.as_ref().unwrap_or(&options))?;
