@@ -94,6 +94,11 @@ impl Signals {
     }
 }
 
+/// Waits for one of [`STOPPING`].
+pub async fn until_stopped() {
+    Signals::listen().next().await;
+}
+
 fn state() -> MutexGuard<'static, State> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }

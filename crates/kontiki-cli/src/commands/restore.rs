@@ -11,7 +11,7 @@ use super::import::bar;
 use crate::args::{Restore, RestoreInto, RestorePrefix};
 use crate::output::{self, Output, Stop};
 use crate::settings::InitialPartitioning;
-use crate::signals::Signals;
+use crate::signals;
 use crate::text::for_shell;
 use crate::values::show_rows;
 
@@ -81,10 +81,7 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
         restore = restore.replace();
     }
 
-    let signalled = async {
-        Signals::listen().next().await;
-    };
-    let restored = restore.cancel_on(signalled).run().await;
+    let restored = restore.cancel_on(signals::until_stopped()).run().await;
     bar.finish_and_clear();
 
     let RestoredNamespace { backup, rows, source, replaced, unconfirmed, .. } = restored?;
@@ -113,10 +110,7 @@ pub async fn prefix(client: &Client, namespace: &str, output: Output, asked: Res
         restore = restore.replace();
     }
 
-    let signalled = async {
-        Signals::listen().next().await;
-    };
-    let restored = restore.cancel_on(signalled).run().await;
+    let restored = restore.cancel_on(signals::until_stopped()).run().await;
     bar.finish_and_clear();
 
     let RestoredPrefix { backup, rows, deleted, .. } = restored?;
