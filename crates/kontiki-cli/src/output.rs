@@ -112,8 +112,10 @@ pub fn table(header: Option<&[&str]>, rows: impl IntoIterator<Item = Vec<String>
     if let Some(header) = header {
         table.set_header(header);
     }
-    // Escape each cell now, so that the columns are as wide as what is printed.
-    table.add_rows(rows.into_iter().map(|row| row.iter().map(|cell| inert(cell).into_owned()).collect::<Vec<_>>()));
+    // Escape each cell now, so that the columns are as wide as what is printed, and no cell can pass
+    // for a further row or column.
+    let escaped = |cell: &String| inert(cell).replace('\n', r"\x0a").replace('\t', r"\x09");
+    table.add_rows(rows.into_iter().map(|row| row.iter().map(escaped).collect::<Vec<_>>()));
     let lines: Vec<_> = table.lines().map(|line| line.trim_end().to_owned()).collect();
     // Every cell is padded with a space on both sides. Drop the space at the start of each line.
     lines.iter().map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n")
@@ -200,6 +202,11 @@ mod tests {
     fn a_table_has_no_frame_and_no_trailing_spaces() {
         let text = table(Some(&["KEY", "VALUE"]), [vec!["a".to_owned(), "1".to_owned()], vec!["long".to_owned(), String::new()]]);
         assert_eq!(text, "KEY   VALUE\na     1\nlong");
+    }
+
+    #[test]
+    fn a_row_stays_on_one_line() {
+        assert_eq!(table(None, [vec!["a\nb\tc\u{1b}".to_owned()]]), r"a\x0ab\x09c\x1b");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use crate::failure::Failure;
 use crate::output::{self, Stop};
+use crate::text::inert;
 
 /// The most that is read from the end of a file.
 const TAIL_BYTES_MAX: u64 = 256 * 1024;
@@ -36,16 +37,37 @@ pub fn last_lines(path: &Path, count: usize) -> String {
 pub async fn follow(path: &Path) -> Result<(), Stop> {
     let failed = |error| Failure::file(format!("reading {}", path.display()), &error);
     let mut file = File::open(path).map_err(failed)?;
-    output::bytes(tail(&mut file, 100).map_err(failed)?.as_bytes())?;
+    let mut unprinted = tail(&mut file, 100).map_err(failed)?.into_bytes();
 
     let mut reader_gone = std::pin::pin!(output::reader_gone());
     loop {
+        output::bytes(take_lines(&mut unprinted).as_bytes())?;
         tokio::select! {
             () = sleep(FOLLOW_EVERY) => {}
             () = &mut reader_gone => return Ok(()),
         }
-        let mut appended = Vec::new();
-        file.read_to_end(&mut appended).map_err(failed)?;
-        output::bytes(&appended)?;
+        file.read_to_end(&mut unprinted).map_err(failed)?;
+    }
+}
+
+/// Removes the complete lines, and returns them in a form that cannot control a terminal. The rest
+/// may end inside a character.
+fn take_lines(bytes: &mut Vec<u8>) -> String {
+    let end = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+    let lines: Vec<u8> = bytes.drain(..end).collect();
+    inert(&String::from_utf8_lossy(&lines)).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_escaped_and_a_split_character_stays_whole() {
+        let mut bytes = b"a\x1b[2J\n\xc3".to_vec();
+        assert_eq!(take_lines(&mut bytes), "a\\x1b[2J\n");
+        assert_eq!(take_lines(&mut bytes), "");
+        bytes.extend(b"\xa5\n");
+        assert_eq!(take_lines(&mut bytes), "å\n");
     }
 }
