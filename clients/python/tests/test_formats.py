@@ -178,9 +178,9 @@ def test_a_job_that_no_worker_could_read_is_refused(change: dict[str, Any], mess
 def test_a_lock_stores_its_label(kontiki_client: Client) -> None:
     with kontiki_client.lock("a"), kontiki_client.lock("b", label="nightly report"):
         labels = [row.value.decode() for row in kontiki_client.scan()]
-    assert labels == [f"{socket.gethostname()}[{os.getpid()}]", "nightly report"]
+    assert labels == [f".lock:{socket.gethostname()}[{os.getpid()}]", ".lock:nightly report"]
     with pytest.raises(InvalidError, match="has 1025 bytes"):
-        kontiki_client.lock("a", label="x" * 1025)
+        kontiki_client.lock("a", label="x" * 1001)
 
 
 @pytest.mark.usefixtures("users")

@@ -10,7 +10,7 @@ use kontiki_types::{Error, ErrorKind, Version};
 
 use crate::calls::retry_transient;
 use crate::live::Live;
-use crate::wait_queue::{Candidate, WaitQueue};
+use crate::wait_queue::{Candidate, LABEL_MARKER, WaitQueue};
 
 /// A leader election among all candidates that use the same name. A [`crate::Lock`] of that name shares the same wait
 /// queue.
@@ -37,7 +37,7 @@ pub struct Election(WaitQueue);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leader {
-    /// The value that the leader passed to `campaign`.
+    /// The value that the leader passed to `campaign`. It is empty while a lock of that name is held.
     pub value: Bytes,
     /// The fencing token of its term.
     #[doc(alias = "fencing_token")]
@@ -111,7 +111,9 @@ impl Election {
     #[doc(alias = "observe")]
     pub async fn follow(&self) -> Result<Live<Option<Leader>>, Error> {
         Live::begin(&self.0.client, WatchOptions::prefix(self.0.prefix()?), |places, _| {
-            Ok(places.values().next().map(|(value, version)| Leader { value: value.clone(), number: version.0 }))
+            let Some((value, version)) = places.values().next() else { return Ok(None) };
+            let value = if value.starts_with(LABEL_MARKER) { Bytes::new() } else { value.clone() };
+            Ok(Some(Leader { value, number: version.0 }))
         })
         .await
     }

@@ -7,7 +7,11 @@ use kontiki_client::{Client, Fence};
 use kontiki_types::{Error, Version, limits};
 use tokio::time::timeout;
 
-use crate::wait_queue::{Candidate, WaitQueue};
+use crate::wait_queue::{Candidate, LABEL_MARKER, WaitQueue};
+
+/// With a longer label, a full namespace would refuse the lock to the program that drains it.
+const LABEL_BYTES_MAX: usize = 1000;
+const _: () = assert!(LABEL_MARKER.len() + LABEL_BYTES_MAX <= limits::FULL_LEASED_VALUE_BYTES_MAX);
 
 /// A distributed lock that is granted to its waiters in FIFO order. It is not reentrant: each call to `acquire` joins the
 /// wait queue separately.
@@ -43,16 +47,15 @@ impl Lock {
         Self { queue: WaitQueue::new(client, name.as_ref()), label: client.process_label() }
     }
 
-    /// Sets the text by which `kontiki locks` and the console name this holder or waiter. It may be up to 1024 bytes long. The default
+    /// Sets the text by which `kontiki locks` and the console name this holder or waiter. It may be up to 1000 bytes long. The default
     /// is the host and the process id, such as `web-3[4711]`.
     pub fn label(self, label: impl Into<String>) -> Self {
         Self { label: label.into().into(), ..self }
     }
 
     async fn join(&self) -> Result<Candidate, Error> {
-        // With a longer label, a full namespace would refuse the lock to the program that drains it.
-        limits::at_most("size in bytes of a lock's label", self.label.len(), limits::FULL_LEASED_VALUE_BYTES_MAX)?;
-        self.queue.join(self.label.clone()).await
+        limits::at_most("size in bytes of a lock's label", self.label.len(), LABEL_BYTES_MAX)?;
+        self.queue.join([LABEL_MARKER, &self.label[..]].concat().into()).await
     }
 
     /// Sets how long an unresponsive holder or waiter keeps its position in the wait queue. The minimum is 500 ms, and the

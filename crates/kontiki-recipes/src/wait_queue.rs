@@ -31,6 +31,10 @@ const TTL: Duration = Duration::from_secs(10);
 /// background.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Precedes the label in a lock's entry, which is thus not taken for the value of an election's
+/// candidate.
+pub(crate) const LABEL_MARKER: &[u8] = b".lock:";
+
 /// A handle to one wait queue, with the settings for new entries.
 #[derive(Clone, Debug)]
 pub(crate) struct WaitQueue {

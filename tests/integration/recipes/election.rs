@@ -5,7 +5,7 @@ use std::future::pending;
 
 use kontiki::testing::{Cluster, Machine};
 use kontiki::{Error, ErrorKind, Fence as _, WriteBatch};
-use kontiki_recipes::Election;
+use kontiki_recipes::{Election, Lock};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{SECOND, TTL, text};
@@ -43,6 +43,10 @@ fn followers_see_each_leader_until_it_dies_or_resigns() {
         client.write(WriteBatch::new().guard(&term).put("orders", "given")).await?;
         term.resign().await?;
         assert_eq!(leader.changed().await?, None);
+
+        let _held = Lock::new(&client, "boss").label("maintenance").acquire().await?;
+        let holder = leader.changed().await?.ok_or("the lock is held")?;
+        assert_eq!(text(&holder.value), "", "a lock's label is no leader's value");
         Ok(())
     });
 }

@@ -27,7 +27,8 @@ from ._values import Data, deadline_after, encode
 from ._watch import Watch
 
 _NAME_BYTES_MAX = 1024
-_LABEL_BYTES_MAX = 1024
+_LABEL_BYTES_MAX = 1000
+_LABEL_MARKER = b".lock:"
 _HEADS_MAX = 1024
 _RETRY_DELAY = 0.2
 
@@ -49,7 +50,7 @@ class LockState(LeaseState):
     async def _acquire(self, wait: float | None) -> None:
         deadline = deadline_after("wait", wait)
         try:
-            append = kv_pb2.AppendOp(prefix=self._prefix, value=self._label, life=kv_pb2.Life(lease=self._ref))
+            append = kv_pb2.AppendOp(prefix=self._prefix, value=_LABEL_MARKER + self._label, life=kv_pb2.Life(lease=self._ref))
             self.number = await self._grant(kv_pb2.Op(append=append))
             self._key = self._prefix + self.number.to_bytes(8, "big") + bytes(2)
             await self._await_turn(deadline)

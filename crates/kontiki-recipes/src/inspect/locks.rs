@@ -11,6 +11,7 @@ use kontiki_types::lease::{LeaseId, Listing};
 use kontiki_types::{Error, Version};
 
 use crate::calls::home;
+use crate::wait_queue::LABEL_MARKER;
 
 const READS_AT_ONCE: usize = 32;
 
@@ -84,5 +85,9 @@ async fn summary(client: &Client, name: Bytes, candidates: u64) -> Result<Option
 /// Streams up to `limit` entries of a lock or an election: the holder, and then the waiters in their order.
 pub fn lock_entries(client: &Client, name: &[u8], limit: u64) -> Result<BoxStream<'static, Result<LockEntry, Error>>, Error> {
     let rows = client.scan(ScanOptions::prefix(home(name, LOCK_MARKER)?).limit(limit).not_resumable());
-    Ok(rows.map_ok(|row| LockEntry { key: row.key, label: row.value, version: row.version }).boxed())
+    let entries = rows.map_ok(|row| {
+        let start = if row.value.starts_with(LABEL_MARKER) { LABEL_MARKER.len() } else { 0 };
+        LockEntry { key: row.key, label: row.value.slice(start..), version: row.version }
+    });
+    Ok(entries.boxed())
 }
