@@ -8,7 +8,7 @@
 //!                             ── cycles         no modules import each other
 //!                             ── levels         no cluster level below the floor is named
 //!   every .rs file            ── sources        confined dependencies, I/O interfaces (seams), file layout
-//!   cargo metadata, Cargo.lock── packages       licences, sources, banned packages, what a client compiles
+//!   cargo metadata            ── packages       what a client compiles
 //!   tests/sim/planted/*.patch ── planted        each still applies, and is documented
 //! ```
 //!

@@ -215,9 +215,9 @@ impl Router {
     }
 
     /// Records a version seen in a reply, which proves that the cluster has reached it.
-    pub(crate) fn named(&self, version: Version) {
+    pub(crate) fn note_version(&self, version: Version) {
         // All threads share this value, and even a write that changes nothing takes it out of their processors' caches.
-        if !self.is_named(version) {
+        if !self.has_seen(version) {
             self.newest.fetch_max(version.0, Relaxed);
         }
     }
@@ -228,7 +228,7 @@ impl Router {
     }
 
     /// Whether any reply so far has contained this version or a higher one.
-    fn is_named(&self, version: Version) -> bool {
+    fn has_seen(&self, version: Version) -> bool {
         self.newest.load(Relaxed) >= version.0
     }
 

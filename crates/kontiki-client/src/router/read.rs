@@ -330,7 +330,7 @@ impl Router {
     }
 
     fn served(&self, target: &Target, reply: ReadReply) -> Served {
-        self.named(reply.clock);
+        self.note_version(reply.clock);
         Served { partition: target.partition, reply }
     }
 
@@ -338,7 +338,7 @@ impl Router {
     /// a snapshot of all partitions, so each partition must be readable at it. A version that no partition has reached is
     /// rejected.
     async fn reach(&self, version: Version, partition: PartitionId, call: &Call) -> Result<(), Failure> {
-        if !self.is_named(version) {
+        if !self.has_seen(version) {
             let users = || {
                 let view = self.map.view();
                 shape(&view.map, &KeyRange::all()).into_iter().filter(|(id, _)| *id != PartitionId::SYSTEM).collect::<Vec<_>>()

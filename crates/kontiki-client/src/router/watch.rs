@@ -104,7 +104,7 @@ impl Router {
 
     /// Rejects a version that no partition has reached. A watch starting after it would skip the writes up to that version.
     pub(crate) async fn check_reached(&self, key: &[u8], version: Version, call: Call) -> Result<(), CallError> {
-        if self.is_named(version) {
+        if self.has_seen(version) {
             return Ok(());
         }
         match self.clock_at(key, &ReadLevel::Snapshot(version), call).await {

@@ -105,7 +105,7 @@ impl Router {
             // The inner error says how to retry. After an outer error, the same request is not sent again.
             match attempted {
                 Ok(Ok((branch, reply))) => {
-                    self.named(reply.version);
+                    self.note_version(reply.version);
                     // With the caller's own request id, the reply may be that of an earlier call.
                     if request.is_none() || reply.version > seen {
                         new_watches.report(reply.version);
@@ -121,7 +121,7 @@ impl Router {
                 Err(CallError::Reject(Reject::VersionInFuture { .. })) if txn.after > demanded => txn.after = demanded,
                 Err(error) => {
                     if let CallError::Reject(Reject::ConditionFailed { version: Some(version), .. }) = &error {
-                        self.named(*version);
+                        self.note_version(*version);
                     }
                     return Err(error.into());
                 }
@@ -213,7 +213,7 @@ impl Router {
         let open = |target: &Target, (), time| target.endpoint.open_session(target.route, time);
         let opened = self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), open).await;
         let (partition, session) = opened.map_err(Failure::into_call)?;
-        self.named(session.opened);
+        self.note_version(session.opened);
         Ok((partition, session))
     }
 

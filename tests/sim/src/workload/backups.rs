@@ -1,6 +1,6 @@
 //! Reads full and incremental copies of the default namespace the way `kontiki backup` does. Each backup advances the partitions'
 //! clocks to the present and chooses one version. It then scans at that version, or reads the changes since the previous backup,
-//! and resumes after an error. After each backup, the copy must equal a scan at that version.
+//! and continues from the last page after a failed call. After each backup, the copy must equal a scan at that version.
 
 use std::collections::BTreeMap;
 
@@ -100,7 +100,7 @@ async fn back_up(caller: &mut Caller, chain: &mut Chain, point: Point) -> Result
 }
 
 /// Copies the backup's rows into `chain` page by page, starting at the key `from`. `from` advances with each page, so that the
-/// next call resumes there.
+/// next call continues there.
 async fn copy(caller: &mut Caller, chain: &mut Chain, from: &mut Bytes, at: Version) -> Result<(), Error> {
     let rows_max = *caller.dice.pick(&[3, 50, 1000]);
     let Some(base) = chain.newest else {

@@ -8,7 +8,7 @@ use kontiki_types::{Error, ErrorKind, Row, Version};
 
 use super::Transaction;
 
-/// With up to this many earlier reads, `fit` validates them all directly, instead of first checking whether the newly read ranges
+/// With up to this many earlier reads, `validate_fresh` validates them all directly, instead of first checking whether the newly read ranges
 /// have changed.
 const FEW_READS: usize = 16;
 /// A replica is asked for the changes of at most this interval. A longer one begins at the clock of an idle partition, and may
@@ -35,7 +35,7 @@ impl Transaction {
     /// Checks that the new reads are consistent with the earlier ones. They are consistent if the newly read ranges have not
     /// changed since the transaction's oldest read, so that is tested first. Without this shortcut, a long transaction in a busy
     /// partition would validate its whole read set every time it reads an absent key.
-    pub(super) async fn fit(&mut self) -> Result<(), Error> {
+    pub(super) async fn validate_fresh(&mut self) -> Result<(), Error> {
         if self.oldest < self.newest && Box::pin(self.saw_no_newer_write()).await {
             self.newest = Version::ZERO;
         }

@@ -268,7 +268,7 @@ impl Watcher {
         };
         let Delivery { events, reached, complete_at, .. } = delivery;
         if let Some(last) = events.last() {
-            self.client.router().named(last.version);
+            self.client.router().note_version(last.version);
             self.client.observe(partition, last.version);
         }
         let partitions = self.pieces.len();
