@@ -69,7 +69,8 @@ fn note(this: &ThisNode, all: u64, free: u64, set_reserve: Option<u64>) -> u64 {
         };
         let [left, all, reserve] = [left, all, reserve].map(|bytes| bytes >> 20);
         let source = if set_reserve.is_some() { ", as `--disk-reserve` sets it" } else { "" };
-        let summary = format!("the disk of {node} is {what}: {left} of {all} MiB are left, and the reserve is {reserve} MiB{source}");
+        let summary =
+            format!("the disk of {node} is {what}: {left} of {all} MiB are left, and the reserve is {reserve} MiB{source}");
         Problem::new(code, severity, summary, REMEDY).on(node)
     });
     this.problems.note("disk space", problem);
