@@ -40,7 +40,14 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, String> {
     // The runtime is never shut down, because an export in progress would then panic.
     let runtime = Box::leak(Box::new(runtime.map_err(|error| error.to_string())?));
 
-    let exporter = exporter(export.collector.as_deref(), runtime).map_err(|error| explain(&error))?;
+    let exporter = exporter(export.collector.as_deref(), runtime).map_err(|error| match error {
+        // The library's message quotes the endpoint, which may hold credentials.
+        ExporterBuildError::InvalidConfiguration(_) => {
+            "the endpoint is not a URL such as http://HOST:4318, or asks for gRPC with TLS, which only http/protobuf has"
+                .to_owned()
+        }
+        other => other.to_string(),
+    })?;
     let provider = SdkTracerProvider::builder()
         // Every span that arrives here has been sampled already.
         .with_sampler(Sampler::AlwaysOn)
@@ -63,20 +70,6 @@ fn exporter(collector: Option<&str>, runtime: &Runtime) -> Result<opentelemetry_
             builder.with_http().with_protocol(Protocol::HttpBinary).with_endpoint(format!("http://{address}/v1/traces")).build()
         }
         Some(address) => builder.with_tonic().with_protocol(Protocol::Grpc).with_endpoint(format!("http://{address}")).build(),
-    }
-}
-
-/// Says which setting keeps the exporter from being built. The library's own words would quote an
-/// endpoint, which may hold credentials, or advise a feature that only a programmer can enable.
-fn explain(error: &ExporterBuildError) -> String {
-    let ExporterBuildError::InvalidConfiguration(message) = error else { return error.to_string() };
-    let setting = message.split(':').next().unwrap_or_default();
-    if setting.to_lowercase().ends_with("endpoint") {
-        format!("{setting} is not a URL such as http://HOST:4318, or asks for gRPC with TLS, which only http/protobuf has")
-    } else if setting == "compression" {
-        "compression is not supported; unset OTEL_EXPORTER_OTLP_COMPRESSION and OTEL_EXPORTER_OTLP_TRACES_COMPRESSION".to_owned()
-    } else {
-        error.to_string()
     }
 }
 

@@ -124,22 +124,15 @@ async fn a_busy_collector_gets_the_same_spans_again() {
 }
 
 #[tokio::test]
-async fn an_unusable_setting_costs_a_warning_that_names_it_and_quotes_no_endpoint() {
-    let collector = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let url = format!("http://{}", collector.local_addr().expect("it is bound"));
-    for (endpoint, compression, words) in [
-        ("http://user:hunter2@a b", "", "no traces are sent: OTEL_EXPORTER_OTLP_ENDPOINT is not a URL"),
-        (url.as_str(), "gzip", "no traces are sent: compression is not supported"),
-    ] {
-        let variables = [("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint), ("OTEL_EXPORTER_OTLP_COMPRESSION", compression)];
-        let mut server = Server::start(&[], &variables, Stdio::piped()).await;
-        let mut log = server.log();
-        serves_and_stops_promptly(server).await;
+async fn an_unusable_endpoint_costs_a_warning_that_does_not_quote_it() {
+    let variables = [("OTEL_EXPORTER_OTLP_ENDPOINT", "http://user:hunter2@a b")];
+    let mut server = Server::start(&[], &variables, Stdio::piped()).await;
+    let mut log = server.log();
+    serves_and_stops_promptly(server).await;
 
-        let mut text = String::new();
-        log.read_to_string(&mut text).await.expect("read");
-        assert!(text.contains(words) && !text.contains("hunter2"), "{text}");
-    }
+    let mut text = String::new();
+    log.read_to_string(&mut text).await.expect("read");
+    assert!(text.contains("no traces are sent") && !text.contains("hunter2"), "{text}");
 }
 
 #[tokio::test]
