@@ -38,6 +38,7 @@ pub use flags::{CredentialArgs, LogFormat, ServerArgs};
 use given::{Given, Source, Sources, one_of};
 pub use local::LocalServer;
 pub use location::TypedLocation;
+pub use otel::TraceExport;
 
 use crate::encoding::Encoding;
 use crate::failure::Failure;

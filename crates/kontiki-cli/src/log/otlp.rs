@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 
 use super::propagator::TraceContext;
 use super::sampling::Traces;
-use crate::settings::ServerSettings;
+use crate::settings::{ServerSettings, TraceExport};
 use crate::values::addresses;
 
 /// The usual port of OTLP over HTTP.
@@ -40,13 +40,13 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, String> {
     // The runtime is never shut down, because an export in progress would then panic.
     let runtime = Box::leak(Box::new(runtime.map_err(|error| error.to_string())?));
 
-    let exporter = exporter(export.collector.as_deref(), runtime).map_err(|error| match error {
+    let exporter = exporter(export, runtime).map_err(|error| match error {
         // The library's message quotes the endpoint, which may hold credentials.
         ExporterBuildError::InvalidConfiguration(_) => {
             "the endpoint is not a URL such as http://HOST:4318, or asks for gRPC with TLS, which only http/protobuf has"
                 .to_owned()
         }
-        other => other.to_string(),
+        other => format!("{other}; the export over HTTP needs the system's CA certificates"),
     })?;
     let provider = SdkTracerProvider::builder()
         // Every span that arrives here has been sampled already.
@@ -61,10 +61,11 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, String> {
 }
 
 /// Creates the exporter for the collector of `--otlp`, or else for that of the variables.
-fn exporter(collector: Option<&str>, runtime: &Runtime) -> Result<opentelemetry_otlp::SpanExporter, ExporterBuildError> {
+fn exporter(export: &TraceExport, runtime: &Runtime) -> Result<opentelemetry_otlp::SpanExporter, ExporterBuildError> {
     let _entered = runtime.enter();
     let builder = opentelemetry_otlp::SpanExporter::builder();
-    match collector {
+    match export.collector.as_deref() {
+        None if export.implies_grpc => builder.with_tonic().with_protocol(Protocol::Grpc).build(),
         None => builder.build(),
         Some(address) if addresses::port_of(address) == Some(HTTP_PORT) => {
             builder.with_http().with_protocol(Protocol::HttpBinary).with_endpoint(format!("http://{address}/v1/traces")).build()

@@ -4,6 +4,7 @@
 //! **Invariant:** a value that cannot be used only causes a warning, because a platform may set it for all of its programs.
 
 use crate::text::bare;
+use crate::values::addresses;
 
 /// The default port of OTLP over gRPC.
 pub(super) const OTLP_PORT: u16 = 4317;
@@ -15,6 +16,8 @@ const RATIO: f64 = 0.01;
 pub struct TraceExport {
     /// The collector's `HOST:PORT`, unless the variables name it.
     pub collector: Option<String>,
+    /// Whether the variables name gRPC's port and no protocol. The exporter would choose HTTP.
+    pub implies_grpc: bool,
     /// The share of the requests without a `traceparent` that are traced, from 0 to 1.
     pub ratio: f64,
 }
@@ -28,7 +31,8 @@ pub fn export(
     let mut variables = Variables { lookup, warnings: Vec::new() };
     let is_wanted = collector.is_some() || variables.ask_for_traces();
     let ratio = if is_wanted { ratio.or_else(|| variables.sampler()) } else { None };
-    (ratio.map(|ratio| TraceExport { collector, ratio }), variables.warnings)
+    let implies_grpc = variables.imply_grpc();
+    (ratio.map(|ratio| TraceExport { collector, implies_grpc, ratio }), variables.warnings)
 }
 
 struct Variables<'a> {
@@ -52,12 +56,24 @@ impl Variables<'_> {
         })
     }
 
+    /// Returns an option of the exporter. Its variant for traces takes precedence.
+    fn option(&self, name: &str) -> Option<String> {
+        let get = |signal: &str| self.get(&format!("OTEL_EXPORTER_OTLP_{signal}{name}"));
+        get("TRACES_").or_else(|| get(""))
+    }
+
+    fn imply_grpc(&self) -> bool {
+        let endpoint = self.option("ENDPOINT").unwrap_or_default();
+        let port = addresses::port_of(endpoint.trim_end_matches('/'));
+        port == Some(OTLP_PORT) && self.option("PROTOCOL").is_none()
+    }
+
     fn ask_for_traces(&mut self) -> bool {
         if self.choice("OTEL_SDK_DISABLED", &["true", "false"]) == Some("true") {
             return false;
         }
         let Some(exporters) = self.get("OTEL_TRACES_EXPORTER") else {
-            return self.get("OTEL_EXPORTER_OTLP_ENDPOINT").or(self.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")).is_some();
+            return self.option("ENDPOINT").is_some();
         };
 
         let names_otlp = exporters.split(',').any(|exporter| exporter.trim() == "otlp");

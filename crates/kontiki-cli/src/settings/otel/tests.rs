@@ -30,6 +30,20 @@ fn the_variables_start_the_export() {
 }
 
 #[test]
+fn the_port_of_grpc_needs_no_protocol() {
+    for (words, expected) in [
+        ("ENDPOINT=http://a:4317", true),
+        ("ENDPOINT=http://a:4318 TRACES_ENDPOINT=http://[::1]:4317/", true),
+        ("ENDPOINT=http://a:4317 TRACES_PROTOCOL=http/protobuf", false),
+        ("ENDPOINT=http://a:4317/otlp", false),
+        ("ENDPOINT=http://a:4318", false),
+    ] {
+        let (export, _) = read(None, None, words);
+        assert_eq!(export.map(|export| export.implies_grpc), Some(expected), "{words}");
+    }
+}
+
+#[test]
 fn the_sampler_gives_the_ratio() {
     for (sampler, expected, warned) in [
         ("parentbased_traceidratio TRACES_SAMPLER_ARG=0.25", Some(0.25), 0),
@@ -47,5 +61,5 @@ fn the_sampler_gives_the_ratio() {
 #[test]
 fn the_flags_override_the_variables() {
     let (export, _) = read(Some("own:1"), Some(0.5), "ENDPOINT=https://a SDK_DISABLED=true TRACES_SAMPLER=always_off");
-    assert_eq!(export, Some(TraceExport { collector: Some("own:1".to_owned()), ratio: 0.5 }));
+    assert_eq!(export, Some(TraceExport { collector: Some("own:1".to_owned()), implies_grpc: false, ratio: 0.5 }));
 }
