@@ -32,6 +32,7 @@ pub struct ConditionArgs {
     #[arg(long, value_name = "VERSION", value_parser = amounts::count::<u64>)]
     pub if_version: Option<u64>,
     /// Only if the key has exactly this value
-    #[arg(long, value_name = "VALUE")]
+    // An option that is mistaken for the value only makes the condition fail.
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub if_value: Option<String>,
 }

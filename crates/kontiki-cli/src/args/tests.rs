@@ -110,6 +110,12 @@ fn a_negative_number_is_a_value() {
 }
 
 #[test]
+fn an_expected_value_may_begin_with_a_dash() {
+    let Task::Put(put) = parse("put k v --if-value -----BEGIN --keep-ttl").expect("parses").command else { panic!("a put") };
+    assert_eq!((put.conditions.if_value.as_deref(), put.keep_ttl), (Some("-----BEGIN"), true));
+}
+
+#[test]
 fn an_option_is_not_taken_for_a_forgotten_value() {
     for line in ["scan --prefix --count", "delete --prefix --all", "delete --range a --all", "scan --end -o json", "get --rwa"] {
         assert_eq!(parse(line).expect_err(line).exit_code(), 2, "{line}");
