@@ -58,12 +58,21 @@ pub async fn guard_key(client: &Client, key: &[u8], force: bool) -> Result<Write
 
 /// Prepares the delete of a range. Only a table in which the range starts or ends can be deleted in part.
 pub async fn guard_range(client: &Client, span: &KeySpan, force: bool) -> Result<(), Error> {
-    for name in [&span.start, &span.end].into_iter().filter_map(|bound| TableKey::table_of(bound)) {
+    let names = [&span.start, &span.end].into_iter().filter_map(|bound| TableKey::table_of(bound));
+    for name in names.filter(|name| reaches_rows_or_entries(span, name)) {
         if let Some(table) = Table::read(client, name).await?.filter(|table| table.schema.is_harmed_by(&span.start, &span.end)) {
             client.write(table.unfinish(force)?).await?;
         }
     }
     Ok(())
+}
+
+/// Any other range, such as `app/.cache/`, must not need the right to read a schema record.
+fn reaches_rows_or_entries(span: &KeySpan, table: &str) -> bool {
+    ["index", "rows"].iter().any(|part| {
+        let prefix = Bytes::from(format!("{table}/.{part}/"));
+        span.start < key::prefix_end(&prefix) && (span.end.is_empty() || prefix < span.end)
+    })
 }
 
 /// A table as an import has first seen it, and whether the import has forced a write to it.
