@@ -184,6 +184,12 @@ async fn a_grant_reaches_other_namespaces_only_if_it_says_so() {
 
     root("user revoke viewer read --all-namespaces").await;
     assert!(root("user list").await.contains("  observe, read in default "));
+
+    root("user grant viewer write --all-namespaces").await;
+    fails(&server, &format!("user revoke viewer write --secret-file {secret}"), 2, "--all-namespaces").await;
+
+    // Keys that only resemble those of a table need no right to read.
+    ok(&server, &format!("delete --prefix app/.cache/ {in_payroll}")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

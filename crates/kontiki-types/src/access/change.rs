@@ -133,9 +133,12 @@ impl AccessChange {
                 // Revoking a grant that the user does not hold is an error. Success would mislead the administrator into thinking
                 // that the grant's keys are now excluded from a wider grant.
                 if let Some(grant) = grants.iter().find(|grant| !held.contains(grant)) {
-                    return Err(Reject::invalid(format!(
-                        "{user} has no grant {grant}; revoke a grant exactly as `kontiki user list` shows it"
-                    )));
+                    let remedy = if held.contains(&grant.right().everywhere()) {
+                        "it has that right in all namespaces, which --all-namespaces revokes"
+                    } else {
+                        "revoke a grant exactly as `kontiki user list` shows it"
+                    };
+                    return Err(Reject::invalid(format!("{user} has no grant {grant}; {remedy}")));
                 }
                 held.retain(|grant| !grants.contains(grant));
             }
