@@ -7,9 +7,9 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use futures::future::try_join;
+use futures::future::{join, try_join};
 use kontiki::testing::{Cluster, Machine};
-use kontiki::{Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, Row, WriteBatch};
+use kontiki::{Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, Row, ScanOptions, Version, WriteBatch};
 use kontiki_recipes::{Lock, Queue};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -209,6 +209,52 @@ fn wrong_settings_sizes_and_rows_are_refused() {
         assert_invalid(Queue::new(&client, "").push("", "").await, "is empty");
         client.put("mail/.queue/jobs/07/by-hand", "text").await?;
         assert_invalid(mail.work(1, run).await, "`mail/.queue/jobs/07/by-hand` is not a job");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_refused_push_does_not_fail_those_beside_it() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        // For 4 s, this split refuses the appends for "k". The lane of "anna" is a later one.
+        let soon = Version::from_ms(client.put("now", "").await?.ms() + 4000);
+        client.split_at(WriteBatch::appended("mail/.queue/jobs/29/", soon, 0)).await?;
+        client.refresh_map().await?;
+
+        let (refused, pushed) = join(mail.push("k", ""), mail.push("anna", "")).await;
+        assert_invalid(refused, "a partition begins at");
+        assert!(mail.cancel("anna", pushed?).await?);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_push_in_a_transaction_is_checked_as_an_outside_write_and_its_neighbour_is_not() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        let pushes = Notify::new();
+        let mistaken = client.transact(async |tx| {
+            tx.scan(ScanOptions::prefix("mail/.queue/jobs/29/")).await?;
+            pushes.notify_one();
+            mail.push("k", "").await?;
+            tx.put("pushed", "");
+            Ok(())
+        });
+        let beside = async {
+            for _ in 0..2 {
+                pushes.notified().await;
+                mail.push("anna", "").await?;
+            }
+            Ok::<_, Error>(())
+        };
+
+        let (beside, mistaken) = join(beside, mistaken).await;
+        beside?;
+        assert_invalid(mistaken, "outside of the transaction");
+        assert_eq!(rows(&client, JOBS).await?.len(), 3);
         Ok(())
     });
 }

@@ -30,7 +30,7 @@ pub(super) struct Combiner(Mutex<BTreeMap<Option<PartitionId>, Group>>);
 
 impl Combiner {
     /// Writes a batch for the partition of `key`. Returns the version of the write, and the index in it of the batch's first operation.
-    /// The callers of a group share its error, and no batch may change a key on which another one has a condition.
+    /// No batch may change a key on which another one has a condition.
     pub(super) async fn write(
         &self,
         client: &Client,
@@ -38,9 +38,17 @@ impl Combiner {
         batch: WriteBatch,
         size_bytes: usize,
     ) -> Result<(Version, u16), Error> {
-        let (writing, index) = self.join(client, key, batch, size_bytes);
-        tokio::task::yield_now().await;
-        Ok((writing.await?, index))
+        // A transaction checks the writes that its closure drives, so these must be its own.
+        if !client.is_in_transaction() {
+            let (writing, index) = self.join(client, key, batch.clone(), size_bytes);
+            tokio::task::yield_now().await;
+            match writing.await {
+                // The refusal may be that of another caller's batch.
+                Err(error) if !error.is_transient() && !error.may_have_applied() => {}
+                written => return Ok((written?, index)),
+            }
+        }
+        Ok((client.write(batch).boxed().await?.version, 0))
     }
 
     fn join(&self, client: &Client, key: &[u8], own: WriteBatch, size_bytes: usize) -> (Shared<Writing>, u16) {

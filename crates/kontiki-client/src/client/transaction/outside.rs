@@ -165,6 +165,15 @@ impl Outside {
 }
 
 impl Client {
+    /// Returns whether the caller is the closure of one of this client's transactions, whose writes
+    /// are checked. Used by queues.
+    #[doc(hidden)]
+    pub fn is_in_transaction(&self) -> bool {
+        let mut is_running = false;
+        self.each_running(|_| is_running = true);
+        is_running
+    }
+
     /// Refuses a write that would repeat one with which a running transaction has already conflicted.
     pub(in crate::client) fn check_outside_write(&self, txn: &Txn) -> Result<(), Error> {
         let mut refusal = None;
