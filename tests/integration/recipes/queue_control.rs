@@ -2,13 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, Error, WriteBatch};
+use kontiki::{Client, Error, ErrorKind, WriteBatch};
 use kontiki_recipes::{JobFailure, JobState, Queue, WorkerReport};
 use tokio::time::{sleep, timeout};
 
@@ -173,6 +173,31 @@ fn paused_cancelled_and_deleted_jobs_do_not_start_and_others_start_at_once() {
             Ok(())
         };
         beside(work, test).await
+    });
+}
+
+#[test]
+fn a_cancelled_job_whose_transaction_is_refused_ends_in_no_other_way() {
+    static ENDED: AtomicU64 = AtomicU64::new(0);
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail").on_report(|report| {
+            ENDED.fetch_add(report.completed + report.failed, Relaxed);
+        });
+        mail.push("key", "").await?;
+
+        let refusal = Cell::new(None);
+        let work = mail.work_until(sleep(2 * SECOND), SECOND, 1, async |job| {
+            assert!(mail.cancel("key", job.number).await?);
+            let completed = client.transact(async |tx| job.complete_in(tx)).await;
+            refusal.set(completed.err().map(|error| error.kind()));
+            Ok(WriteBatch::new().append("sent/", ""))
+        });
+        work.await?;
+
+        assert_eq!((refusal.get(), ENDED.load(Relaxed)), (Some(ErrorKind::ConditionFailed), 0));
+        assert_eq!((counts(&mail).await?, sent(&client).await?.len()), ([0; 4], 0));
+        Ok(())
     });
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicI32;
 
 use bytes::Bytes;
 use kontiki_client::{Transaction, WriteBatch};
@@ -72,7 +72,7 @@ impl Job {
             return Err(invalid(format!("is in {own}, but the transaction is in {other}; use the same client for both")));
         }
 
-        attempt.is_in_transaction.store(true, Relaxed);
+        tx.count_commit_in(Arc::clone(&attempt.commits));
         tx.also(attempt.completion.clone());
         Ok(())
     }
@@ -103,6 +103,6 @@ pub(super) struct Attempt {
     pub(super) namespace: NamespaceId,
     /// The conditional write that completes the job.
     pub(super) completion: WriteBatch,
-    /// Whether a transaction of the application may have completed the job.
-    pub(super) is_in_transaction: AtomicBool,
+    /// The number of the application's commits that may have completed the job.
+    pub(super) commits: Arc<AtomicI32>,
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,7 +51,7 @@ pub(super) async fn run(
     let attempt = Arc::new(Attempt {
         namespace: context.client.namespace_id(),
         completion: context.guarded(stored.removal()),
-        is_in_transaction: AtomicBool::new(false),
+        commits: Arc::default(),
     });
     let job = Job { attempt: Some(Arc::clone(&attempt)), ..stored.job.clone() };
     let handled = AssertUnwindSafe(context.policy.in_time(async { handler(job).await })).catch_unwind().await;
@@ -59,7 +59,7 @@ pub(super) async fn run(
 
     // Such a completion needs only the lane's partition, so it cannot fall far behind the starts that take its slot.
     let _slot = (!result.as_ref().is_ok_and(|batch| *batch == WriteBatch::new())).then_some(slot);
-    settle(context, &stored, attempt.is_in_transaction.load(Relaxed), result).boxed().await?;
+    settle(context, &stored, attempt.commits.load(Relaxed) > 0, result).boxed().await?;
 
     let lane = lane_of(&stored.job.order_key);
     context.jobs[lane].lock().remove(&stored.job.order_key);
@@ -67,8 +67,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-async fn settle(context: &Context<'_>, stored: &Stored, is_in_transaction: bool, result: Handled) -> Result<(), Error> {
-    if is_in_transaction && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none() {
+async fn settle(context: &Context<'_>, stored: &Stored, may_have_committed: bool, result: Handled) -> Result<(), Error> {
+    if may_have_committed && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none() {
         context.reporter.completed();
         if result.is_ok_and(|batch| !batch.is_empty()) {
             // The batch can no longer be applied with the completion. This dead letter says so, and holds back nothing.
