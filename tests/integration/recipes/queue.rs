@@ -290,6 +290,36 @@ fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
 }
 
 #[test]
+fn a_failure_that_a_full_namespace_refuses_is_recorded_when_there_is_room() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?.create_namespace("full", QuotaChange::default()).await?;
+        let limit = async |bytes| {
+            let quotas = QuotaChange::default().bytes(bytes);
+            client.change_namespace(NamespaceChange::SetQuotas { name: "full".into(), quotas }).await
+        };
+        // With such keys, a dead letter adds more than a full namespace allows a job.
+        let queue = Queue::new(&client, "q".repeat(1024)).attempts(1);
+        queue.push([b'k'; 1024], "").await?;
+
+        let work = queue.work(1, async |_| {
+            limit(1).await?;
+            sleep(3 * SECOND).await;
+            Err("e".repeat(1000).into())
+        });
+        let make_room = async {
+            sleep(7 * SECOND).await;
+            assert_eq!(queue.dead_letters(1).await?, []);
+            limit(1 << 30).await?;
+            sleep(4 * SECOND).await;
+            queue.dead_letters(1).await
+        };
+        let dead = tokio::select! { biased; ended = work => panic!("{ended:?}"), dead = make_room => dead? };
+        assert_eq!(dead[0].error, "e".repeat(1000));
+        Ok(())
+    });
+}
+
+#[test]
 fn a_job_that_completes_in_a_transaction_changes_an_indexed_table_once() {
     let builder = Cluster::builder().boundaries(["n", "users/.rows/"]).service(|node| async move {
         let client = node.client();

@@ -28,12 +28,17 @@ pub(super) async fn first_rows(client: &Client, range: ScanOptions, limit: usize
 /// Repeats a write through outages. Its conditions must keep it from being applied twice. If a try may have been applied, and so have
 /// made the conditions of the next one fail, the error is that try's.
 pub(super) async fn write(client: &Client, batch: WriteBatch) -> Result<Version, Error> {
+    write_despite(client, batch, Error::is_transient).await
+}
+
+/// Like [`write()`], for the errors that `may_pass` selects.
+pub(super) async fn write_despite(client: &Client, batch: WriteBatch, may_pass: fn(&Error) -> bool) -> Result<Version, Error> {
     let mut doubt = None;
     let mut tries = 0u64;
     loop {
         let error = match client.write(batch.clone()).boxed().await {
             Ok(reply) => return Ok(reply.version),
-            Err(error) if error.is_transient() => error,
+            Err(error) if may_pass(&error) => error,
             Err(error) => return Err(doubt.unwrap_or(error)),
         };
         tries += 1;

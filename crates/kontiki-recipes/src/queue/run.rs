@@ -122,13 +122,11 @@ async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobF
 }
 
 /// Writes the end of an attempt, and reports the failed job and whether it is dead. A condition fails if the job was cancelled, or
-/// completed by a write whose response was lost. If the write is refused and the job's row stays, a step finds the attempt lost.
+/// completed by a write whose response was lost. In a full store, the write waits for room.
 async fn record(context: &Context<'_>, batch: WriteBatch, failed: Option<(&Stored, bool)>) -> Result<(), Error> {
-    match io::write(context.client, context.guarded(batch)).await {
+    let may_pass = |error: &Error| error.is_transient() || error.kind() == ErrorKind::QuotaExceeded;
+    match io::write_despite(context.client, context.guarded(batch), may_pass).await {
         Err(error) if error.kind() == ErrorKind::ConditionFailed => {}
-        Err(error) if error.kind() == ErrorKind::QuotaExceeded => {
-            tracing::warn!(%error, "a worker cannot record a job's failure")
-        }
         Err(error) if !error.is_transient() => return Err(error),
         _ => failed.into_iter().for_each(|(stored, is_dead)| context.reporter.failed(stored.job.number, &stored.error, is_dead)),
     }
@@ -149,7 +147,7 @@ pub(super) async fn check_others(context: &Context<'_>, running: Vec<Row>, busy:
     }
 
     for (worker, jobs) in &others {
-        // A row that names this worker was imported, or its failure was refused.
+        // A row that names this worker was imported.
         let is_lost = match &client.get_many([keys.member(worker), keys.stopped(worker)]).await?[..] {
             [Some(_), _] if worker != id => continue,
             rows => rows[1].is_none(),
