@@ -194,7 +194,7 @@ fn a_backlog_longer_than_a_page_runs_in_turn() {
 }
 
 #[test]
-fn wrong_settings_sizes_and_rows_are_refused() {
+fn wrong_settings_and_sizes_are_refused() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let mail = Queue::new(&client, "mail");
@@ -207,8 +207,34 @@ fn wrong_settings_sizes_and_rows_are_refused() {
         assert_invalid(mail.push([0; 1025], "").await, "order key is 1025, the limit is 1024");
         assert_invalid(mail.push("", vec![0; 1 << 20]).await, "body is 1048576, the limit is 1044480");
         assert_invalid(Queue::new(&client, "").push("", "").await, "is empty");
-        client.put("mail/.queue/jobs/07/by-hand", "text").await?;
-        assert_invalid(mail.work(1, run).await, "`mail/.queue/jobs/07/by-hand` is not a job");
+        Ok(())
+    });
+}
+
+#[test]
+fn rows_that_are_no_jobs_become_dead_letters_and_hold_back_nothing() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        let mut batch = WriteBatch::new();
+        for key in ["delayed/x", "jobs/29-busy/x", "jobs/29-wake/x", "jobs/29-key/\0\x01kx", "jobs/29/x"] {
+            batch = batch.put(format!("mail/.queue/{key}"), "text");
+        }
+        // The second job's order key belongs to another lane.
+        for value in ["text", "\x01\0\0\0\0\0\x04anna\0\0text"] {
+            batch = batch.append("mail/.queue/jobs/29/", value);
+        }
+        client.write(batch.and(mail.pushing("k", "")?)).await?;
+        assert_eq!(mail.stats().await?.due, 1);
+
+        let work = mail.work(1, async |_| Ok(WriteBatch::new().append("sent/", "")));
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, JOBS, 0) => done? };
+        let dead = mail.dead_letters(9).await?;
+        assert_eq!((rows(&client, "sent/").await?.len(), dead.len()), (1, 7), "{dead:?}");
+        for letter in dead {
+            assert!(letter.job.body.ends_with(b"text") && letter.error.contains("is not a job"), "{letter:?}");
+            assert!(!mail.retry("", letter.job.number).await? && mail.cancel("", letter.job.number).await?);
+        }
         Ok(())
     });
 }

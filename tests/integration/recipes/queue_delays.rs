@@ -55,8 +55,6 @@ fn a_delayed_job_joins_its_order_key_when_it_is_due() {
 
         assert_invalid(mail.push_after(367 * DAY, "key", "").await, "the limit is 366 days");
         assert_invalid(mail.push_after(Duration::MAX, "key", "").await, "the limit is 366 days");
-        client.put("mail/.queue/delayed/by-hand", "").await?;
-        assert_invalid(mail.work(1, async |_| Ok(WriteBatch::new())).await, "`mail/.queue/delayed/by-hand` is not a job");
         Ok(())
     });
 }

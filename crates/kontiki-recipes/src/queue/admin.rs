@@ -8,7 +8,7 @@ use futures::{FutureExt as _, TryStreamExt as _};
 use kontiki_client::{ScanOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key, limits};
 
-use super::job::{Job, RETURNED_TOO_LATE};
+use super::job::Job;
 use super::stored::{
     HINTS, Keys, LINES, NEVER, PUSHED, Place, RUNNING, SCHEDULED, SCHEDULED_BIT, Slot, Stored, foreign, lane_of, version_in,
 };
@@ -132,12 +132,13 @@ fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Option<JobState>)>, Er
 }
 
 /// Returns the job in a row, unless the row is a hint, a timer or the stand-in of a dead letter.
-fn listed(keys: &Keys, row: &Row, now: Version) -> Result<Option<ListedJob>, Error> {
-    let Some((stored, state)) = read(keys, row)?.filter(|(stored, _)| stored.pause_ms != NEVER) else { return Ok(None) };
+fn listed(keys: &Keys, row: &Row, now: Version) -> Option<ListedJob> {
+    let found = read(keys, row).inspect_err(|error| tracing::warn!(%error, "a row of a queue is not listed")).ok()?;
+    let (stored, state) = found.filter(|(stored, _)| stored.pause_ms != NEVER)?;
     let due_ms = stored.due_ms();
     let state = state.unwrap_or(if due_ms > now.max(row.version).ms() { JobState::Delayed } else { JobState::Due });
     let Stored { key, job, error, .. } = stored;
-    Ok(Some(ListedJob { key, job, state, at: time_of(Version::from_ms(due_ms)), error }))
+    Some(ListedJob { key, job, state, at: time_of(Version::from_ms(due_ms)), error })
 }
 
 fn is_filed_for_later(keys: &Keys, key: &[u8], now: Version) -> bool {
@@ -170,7 +171,7 @@ impl Queue {
         let mut pages = self.client.scan_pages(from_key(&keys, keys.below("dead/")));
         while let Some(page) = pages.try_next().await? {
             for row in &page.rows {
-                listed(&keys, row, now)?.inspect(|job| stats.count(job, now));
+                listed(&keys, row, now).inspect(|job| stats.count(job, now));
                 size_bytes += row.value.len();
             }
             rows += page.rows.len();
@@ -187,6 +188,7 @@ impl Queue {
 
     /// Returns up to `limit` jobs in a state, from the beginning or after the [`ListedJob::key`] that ended the previous page. Dead
     /// letters come oldest first, and other jobs by lane. A job that workers move between two pages may be missed or repeated.
+    /// To find the due jobs that others hold back, the call reads the keys of the delayed ones.
     pub async fn jobs(&self, state: JobState, after: Option<&[u8]>, limit: u64) -> Result<Vec<ListedJob>, Error> {
         let keys = self.keys()?;
         let (mut range, now) = match state {
@@ -202,7 +204,7 @@ impl Queue {
         while (jobs.len() as u64) < limit {
             let (rows, is_cut) = io::first_rows(&self.client, range.clone(), page_rows as usize).boxed().await?;
             for row in &rows {
-                jobs.extend(listed(&keys, row, now)?.filter(|job| job.state == state));
+                jobs.extend(listed(&keys, row, now).filter(|job| job.state == state));
             }
             let Some(last) = rows.last().filter(|_| is_cut) else { break };
 
@@ -228,10 +230,10 @@ impl Queue {
     }
 
     /// Makes a failed job due now. A dead letter gets all its attempts again, and runs before the waiting jobs of its order key.
-    /// Returns `false` if the job is neither dead nor waiting for a retry, or if `complete_in` has already completed it.
+    /// Returns `false` if the job is neither dead nor waiting for a retry, or if its dead letter only reports a mistake.
     pub async fn retry(&self, order_key: impl AsRef<[u8]>, number: u128) -> Result<bool, Error> {
         let retry = |keys: &Keys, Found { mut stored, is_dead, is_blocking }| {
-            if is_dead && stored.error != RETURNED_TOO_LATE {
+            if is_dead && stored.job.failures > 0 {
                 stored.job.failures = 0;
                 let place = if is_blocking { Place::started(number) } else { stored.place };
                 return Some(stored.removal().put(keys.filed(&stored.job.order_key, place), stored.filed_value(0)));

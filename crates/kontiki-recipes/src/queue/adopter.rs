@@ -17,8 +17,8 @@ use kontiki_types::{Error, ErrorKind, Row};
 use tokio::time::sleep;
 
 use super::context::Context;
-use super::io;
 use super::stored::{Keys, LANES, Place, Stored, appended, foreign, lane_of, number_of};
+use super::{io, run};
 use crate::calls::retry_transient;
 use crate::mirror::{Rows, next_update};
 
@@ -93,15 +93,12 @@ impl Takeover {
     }
 }
 
-/// Adopts the delayed jobs that old producers go on pushing, until it finds a key that is no job. No other error may stop the worker's
-/// running jobs.
+/// Adopts the delayed jobs that old producers go on pushing. No error may stop the worker's running jobs.
 pub(super) async fn run(context: &Context<'_>) -> Result<(), Error> {
     loop {
         let Err(error) = follow(context).await;
-        match error.kind() {
-            ErrorKind::Invalid => return Err(error),
-            ErrorKind::ConditionFailed => {}
-            _ => tracing::warn!(queue = context.reporter.queue, %error, "a worker cannot adopt delayed jobs, and tries again"),
+        if error.kind() != ErrorKind::ConditionFailed {
+            tracing::warn!(queue = context.reporter.queue, %error, "a worker cannot adopt delayed jobs, and tries again");
         }
         sleep(RESTART_AFTER).await;
     }
@@ -148,7 +145,13 @@ async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
     // One scan reads one version. With several, a job that is pushed meanwhile could be adopted before its predecessor.
     let mut pages = client.scan_pages(ScanOptions::prefix(keys.below("delayed/")).page(PAGE_ROWS, io::READ_BYTES_MAX));
     while let Some(page) = pages.try_next().await? {
-        let jobs: Vec<_> = page.rows.iter().filter_map(|row| read(keys, row).transpose()).collect::<Result<_, _>>()?;
+        let mut jobs = Vec::new();
+        for row in &page.rows {
+            match read(keys, row) {
+                Ok(job) => jobs.extend(job),
+                Err(error) => run::set_aside(context, error).await?,
+            }
+        }
         if jobs.is_empty() {
             continue;
         }

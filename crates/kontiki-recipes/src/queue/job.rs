@@ -8,10 +8,6 @@ use bytes::Bytes;
 use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, NamespaceId, Reject};
 
-/// The error of a dead letter that only reports a mistake.
-pub(super) const RETURNED_TOO_LATE: &str = "the job was completed by `complete_in`, and then returned a batch, which was not applied; \
-    pass such a batch to `tx.also`, and cancel this dead letter";
-
 /// The error with which a job fails.
 pub type JobError = Box<dyn std::error::Error + Send + Sync>;
 

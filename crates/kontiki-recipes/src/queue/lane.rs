@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::future::{try_join_all, try_join3};
 use kontiki_client::{ScanOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
@@ -42,7 +43,8 @@ pub(super) async fn serve<'a>(context: &'a Context<'a>, lane: usize, starts: Unb
     let mut state = Lane { context, lane, starts, turn: None, busy_hints: 0 };
     let idle = SLEEP_MAX + Duration::from_secs(lane as u64);
     loop {
-        match if context.serves(lane) { state.step().await } else { Ok(idle) } {
+        let step = state.step().or_else(|error| run::set_aside(context, error).map_ok(|()| Duration::ZERO));
+        match if context.serves(lane) { step.await } else { Ok(idle) } {
             Ok(Duration::ZERO) => {}
             Ok(wait) => timeout(wait.min(idle), context.wakes[lane].notified()).await.unwrap_or_default(),
             Err(error) if error.kind() == ErrorKind::ConditionFailed => sleep(CONFLICT_PAUSE).await,

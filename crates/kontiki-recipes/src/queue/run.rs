@@ -4,6 +4,7 @@
 //! Writes are therefore safe to retry, and only one of them can end the attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error as _;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,15 +20,17 @@ use tokio::time::timeout;
 
 use super::context::{Context, lease_lost};
 use super::io;
-use super::job::{Attempt, Job, JobError, RETURNED_TOO_LATE};
+use super::job::{Attempt, Job, JobError};
 use super::policy::{Handled, JobFailure};
-use super::stored::{NEVER, Place, Slot, Stored, lane_of};
+use super::stored::{Foreign, NEVER, Place, Slot, Stored, lane_of};
 use crate::calls::retry_transient;
 use crate::panics;
 
 /// A batch that cannot be written for this long fails its attempt, for example because one of its partitions stays down.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(60);
 const LOST: &str = "the worker crashed or lost its lease while it ran the job";
+const RETURNED_TOO_LATE: &str = "the job was completed by `complete_in`, and then returned a batch, which was not applied; \
+    pass such a batch to `tx.also`, and cancel this dead letter";
 
 /// A job whose row records an attempt by this worker.
 pub(super) struct Started<'a> {
@@ -71,10 +74,7 @@ async fn settle(context: &Context<'_>, stored: &Stored, may_have_committed: bool
     if may_have_committed && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none() {
         context.reporter.completed();
         if result.is_ok_and(|batch| !batch.is_empty()) {
-            // The batch can no longer be applied with the completion. This dead letter says so, and holds back nothing.
-            let letter = Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() };
-            let batch = WriteBatch::new().put(context.keys.dead_letter(stored.job.number), letter.dead_value());
-            record(context, batch, Some((&letter, true))).await?;
+            report_mistake(context, WriteBatch::new(), Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() }).await?;
         }
         return Ok(());
     }
@@ -119,6 +119,21 @@ async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobF
         batch = batch.put(keys.filed(order_key, Place::started(*number)), stored.filed_value(pause_ms));
     }
     record(context, batch, has_failed.then_some((&stored, is_dead))).await
+}
+
+/// Moves the row that an error names as undecodable to a dead letter. Returns any other error.
+pub(super) async fn set_aside(context: &Context<'_>, error: Error) -> Result<(), Error> {
+    let Some(Foreign(key)) = error.source().and_then(|source| source.downcast_ref()) else { return Err(error) };
+    let Some(row) = context.client.get(key.clone()).await? else { return Ok(()) };
+    let letter = Stored::undecodable(row, format!("{}; its value is the body of this dead letter", error.message()));
+    report_mistake(context, letter.removal(), letter).await
+}
+
+/// Writes a batch with a dead letter that has no failures. That holds back nothing, and is never retried.
+async fn report_mistake(context: &Context<'_>, batch: WriteBatch, mut letter: Stored) -> Result<(), Error> {
+    letter.job.failures = 0;
+    let batch = batch.put(context.keys.dead_letter(letter.job.number), letter.dead_value());
+    record(context, batch, Some((&letter, true))).await
 }
 
 /// Writes the end of an attempt, and reports the failed job and whether it is dead. A condition fails if the job was cancelled, or

@@ -13,7 +13,7 @@
 
 use bytes::{Buf as _, Bytes};
 use kontiki_client::WriteBatch;
-use kontiki_types::{Error, Reject, Row, Version, key, limits};
+use kontiki_types::{Error, ErrorKind, Row, Version, key, limits};
 
 use super::job::Job;
 use crate::calls::home;
@@ -216,7 +216,18 @@ pub(super) struct Stored {
 impl Stored {
     /// Decodes the row of a job below `jobs/`.
     pub(super) fn read(keys: &Keys, row: &Row) -> Result<Self, Error> {
-        Self::decode(&keys.slot(&row.key)?, row).ok_or_else(|| foreign(&row.key))
+        let lane = keys.lane_at(&row.key).map(|(lane, _)| lane);
+        let stored = Self::decode(&keys.slot(&row.key)?, row);
+        stored.filter(|stored| lane == Some(lane_of(&stored.job.order_key))).ok_or_else(|| foreign(&row.key))
+    }
+
+    /// Wraps a row that is no job, so that a dead letter can keep its value.
+    pub(super) fn undecodable(row: Row, error: String) -> Self {
+        let Row { key, value, version } = row;
+        let number = u128::from(crc32fast::hash(&key)) << 88 | number_of(0, false, version, 0);
+        let body = value.slice(..value.len().min(BODY_BYTES_MAX));
+        let job = Job { number, order_key: Bytes::new(), body, failures: 0, attempt: None };
+        Self { key, version, place: Place::pushed(number), job, error, losses: 0, pause_ms: 0 }
     }
 
     fn decode(slot: &Slot, row: &Row) -> Option<Self> {
@@ -247,8 +258,9 @@ impl Stored {
         let failures = rest.try_get_u32().ok()?;
         let order_key = copy(part(&mut rest)?);
         let error = String::from_utf8_lossy(part(&mut rest)?).into_owned();
+        let fits = order_key.len() <= ORDER_KEY_BYTES_MAX && rest.len() <= BODY_BYTES_MAX;
         let job = Job { number: place.number, order_key, body: copy(rest), failures, attempt: None };
-        Some(Self { key: copy(&row.key), version: row.version, place, job, error, losses: 0, pause_ms: 0 })
+        fits.then(|| Self { key: copy(&row.key), version: row.version, place, job, error, losses: 0, pause_ms: 0 })
     }
 
     /// Returns the time from which a job that is not running may start.
@@ -273,11 +285,14 @@ impl Stored {
     }
 }
 
-/// Returns the error for a row that does not belong among a queue's keys.
+/// The key of a row that does not belong among a queue's keys, as the source of an error.
+#[derive(Debug, thiserror::Error)]
+#[error("the row is no job")]
+pub(super) struct Foreign(pub(super) Bytes);
+
 pub(super) fn foreign(key: &[u8]) -> Error {
-    let key = key::display(key);
-    Reject::invalid(format!("`{key}` is not a job in a known format; delete it, or upgrade if a newer program has written it"))
-        .into()
+    let why = format!("`{}` is not a job in a known format", key::display(key));
+    Error::with_source(ErrorKind::Undecodable, why, Foreign(Bytes::copy_from_slice(key)))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! held back by a dead letter that is gone. It also reports the waits of jobs that no step looks at, because others are ahead of them.
 
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use kontiki_client::{ScanOptions, WriteBatch};
 use kontiki_types::{Error, key};
 use tokio::time::sleep;
@@ -9,7 +10,7 @@ use tokio::time::sleep;
 use super::context::Context;
 use super::report::TICK;
 use super::stored::{LANES, LINES, NEVER, PUSHED, Slot, Stored};
-use super::{clock, io};
+use super::{clock, io, run};
 
 /// The rows of one page. A worker reads one for each of its reports.
 const PAGE_ROWS: usize = 256;
@@ -19,7 +20,8 @@ pub(super) async fn run(context: &Context<'_>) -> Result<(), Error> {
     // Workers begin in different lanes, so that frequent deploys leave none unswept.
     let mut from = context.keys.in_lane(crc32fast::hash(context.id.as_bytes()) as usize % LANES, LINES, &[]);
     loop {
-        match sweep(context, from.clone()).await {
+        let same_page = from.clone();
+        match sweep(context, from.clone()).or_else(|error| run::set_aside(context, error).map_ok(|()| same_page)).await {
             Ok(next) => from = next,
             Err(error) => tracing::debug!(queue = context.reporter.queue, %error, "a worker postpones its sweep"),
         }
