@@ -3,12 +3,13 @@
 use std::cell::RefCell;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::future::try_join;
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, Error, ErrorKind, NamespaceChange, QuotaChange, ReadLevel, ScanOptions, WriteBatch};
 use kontiki_recipes::{JobState, Queue};
 use tokio::time::{sleep, timeout};
 
-use super::{SECOND, assert_invalid, rows, text, until_rows};
+use super::{SECOND, TTL, assert_invalid, rows, text, until_rows};
 
 const DELAYED: &str = "mail/.queue/delayed/";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -129,6 +130,30 @@ fn an_overdue_job_of_the_previous_format_keeps_its_place() {
         sleep(5 * SECOND).await;
         mail.push("key", "3").await?;
         assert_eq!(work_until(&client, 4).await?, ["0", "1", "2", "3"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_job_that_falls_due_after_an_old_worker_was_killed_keeps_its_place() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        let lease = client.new_lease("mail/.queue/crew/", TTL);
+        let join = WriteBatch::new().put_with(&lease, "mail/.queue/crew/worker/old", "1");
+        client.write([0, 1].into_iter().fold(join, |batch, job| pushing(batch, SECOND, job))).await?;
+
+        let old_worker = async {
+            // It is so far behind that it moves only the first of two overdue jobs.
+            sleep(4 * SECOND).await;
+            let first = rows(&client, "mail/.queue/delayed/00000001000/waiting/").await?.remove(0);
+            client.write(pushing(mail.pushing("key", "0")?.delete(first.key), SECOND, 2)).await?;
+            sleep(2 * SECOND).await;
+            mail.push("key", "3").await?;
+            sleep(SECOND).await;
+            Ok(lease.end().await?)
+        };
+        assert_eq!(try_join(work_until(&client, 4), old_worker).await?.0, ["0", "1", "2", "3"]);
         Ok(())
     });
 }

@@ -6,6 +6,10 @@
 //!
 //! An adopted job keeps its due time, with one exception. Old workers move due jobs to the inbox a little late, where they look like
 //! later pushes. A job that they had not moved yet must stay behind those, so it counts as due when they may last have moved one.
+//!
+//! Nothing can keep the order of due times while an old worker serves. It starts whatever is in an
+//! inbox, without a write that could be refused, and it gives a delayed job its place and its number
+//! only when it moves the job.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,8 +17,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kontiki_client::{ScanOptions, WatchOptions, WriteBatch};
-use kontiki_types::{Error, ErrorKind, Row};
-use tokio::time::sleep;
+use kontiki_types::{Error, ErrorKind, Row, Version};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::context::Context;
 use super::stored::{Keys, LANES, Place, Stored, appended, foreign, lane_of, number_of};
@@ -24,10 +28,14 @@ use crate::mirror::{Rows, next_update};
 
 /// The holder that a claim names after the takeover.
 const TAKEN_OVER: &str = "taken over";
-/// A key that the takeover writes if old workers have served until then.
+/// A key that the takeover writes if old workers have served until then. It holds a time after which
+/// they have moved no job.
 const RELIEVED: &str = "crew/relieved";
 /// How late old workers are assumed to have moved due jobs, if they stopped before the first new worker began.
 const LAG_MS: u64 = 2000;
+/// How far back the takeover looks for the last job that they have moved, and how long that may take.
+const LOOK_BACK_MS: u64 = 60_000;
+const LOOK_WITHIN: Duration = Duration::from_secs(5);
 const DELAY_DIGITS: usize = 11;
 /// The position of the delay in a job's number. Jobs with different delays may be in different partitions, and have equal versions.
 pub(super) const DELAY_SHIFT: u32 = 88;
@@ -62,7 +70,8 @@ impl Takeover {
             return Ok(false);
         }
         if !free.is_empty() {
-            return self.claim_all(context, free).await.map(|()| false);
+            let joined = crew.get(&keys.member(&context.id)).map(|(_, version)| *version);
+            return claim_all(context, free, joined.filter(|_| self.has_waited)).await.map(|()| false);
         }
 
         // No job may start while an older one is still to be adopted. In a full namespace, that must wait for room.
@@ -74,21 +83,42 @@ impl Takeover {
             }
         }
     }
+}
 
-    async fn claim_all(&self, context: &Context<'_>, mut free: Vec<Bytes>) -> Result<(), Error> {
-        let are_free = free.iter().cloned().fold(WriteBatch::new(), WriteBatch::if_absent);
-        free.extend(self.has_waited.then(|| context.keys.below(RELIEVED)));
-        let for_good = free.iter().fold(are_free.clone(), |batch, claim| batch.put(claim.clone(), TAKEN_OVER));
+async fn claim_all(context: &Context<'_>, free: Vec<Bytes>, waits_since: Option<Version>) -> Result<(), Error> {
+    let are_free = free.iter().fold(WriteBatch::new(), WriteBatch::if_absent);
+    let mut rows: Vec<_> = free.into_iter().map(|claim| (claim, TAKEN_OVER.to_owned())).collect();
+    if let Some(since) = waits_since {
+        let moved_ms = timeout(LOOK_WITHIN, last_move_ms(context, since)).await.ok().and_then(Result::ok);
+        rows.push((context.keys.below(RELIEVED), moved_ms.unwrap_or(u64::MAX).to_string()));
+    }
 
-        let mut written = io::write(context.client, for_good).await;
-        if written.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded) {
-            // A full namespace accepts only leased claims.
-            let leased = free.into_iter().fold(are_free, |batch, claim| batch.put_with(&context.lease, claim, TAKEN_OVER));
-            written = io::write(context.client, leased).await;
-        }
-        match written {
-            Err(error) if !error.is_transient() && error.kind() != ErrorKind::ConditionFailed => Err(error),
-            _ => Ok(()),
+    let for_good = rows.iter().cloned().fold(are_free.clone(), |batch, (key, value)| batch.put(key, value));
+    let mut written = io::write(context.client, for_good).await;
+    if written.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded) {
+        // A full namespace accepts only leased claims.
+        let leased = rows.into_iter().fold(are_free, |batch, (key, value)| batch.put_with(&context.lease, key, value));
+        written = io::write(context.client, leased).await;
+    }
+    match written {
+        Err(error) if !error.is_transient() && error.kind() != ErrorKind::ConditionFailed => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a time after which no delayed job was moved. A killed worker keeps its claims for a TTL,
+/// and the jobs that fall due meanwhile need not lose their places. The history before `since` is
+/// not used, because it may be that of an import.
+async fn last_move_ms(context: &Context<'_>, since: Version) -> Result<u64, Error> {
+    let mut last = since.max(Version::from_ms(context.clock.now_ms().saturating_sub(LOOK_BACK_MS)));
+    let deletes = WatchOptions::prefix(context.keys.below("delayed/")).keys_only().without_puts();
+    let began = Instant::now();
+    let mut deletes = context.client.watch(deletes.after_version(last));
+    loop {
+        let update = next_update(&mut deletes).await?;
+        last = update.events.iter().filter(|event| !event.expired).map(|event| event.version).fold(last, Ord::max);
+        if update.age.is_some_and(|age| age <= began.elapsed()) {
+            return Ok(last.ms());
         }
     }
 }
@@ -159,14 +189,14 @@ async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
         // All workers must give a job the same place, so it depends only on stored rows.
         let takeover = client.get_many([claim(keys, 0), keys.below(RELIEVED)]).await?;
         let Some(claim) = takeover[0].as_ref().filter(|claim| claim.value == TAKEN_OVER) else { return Ok(()) };
-        let lag_ms = if takeover[1].is_some() { u64::MAX } else { LAG_MS };
+        let moved_ms: Option<u64> = takeover[1].as_ref().and_then(|row| str::from_utf8(&row.value).ok()?.parse().ok());
 
         // A timer goes only with its job, because an old worker moves a job that has none.
         for jobs in jobs.chunks(WRITE_JOBS_MAX) {
             let mut batch = WriteBatch::new();
             for (stored, timer) in jobs {
                 let Place { due_ms, number } = stored.place;
-                let due_ms = due_ms.saturating_add(lag_ms).min(claim.version.ms()).max(due_ms);
+                let due_ms = moved_ms.unwrap_or(due_ms.saturating_add(LAG_MS)).min(claim.version.ms()).max(due_ms);
                 let order_key = &stored.job.order_key;
                 batch = batch.and(stored.removal()).delete(timer.clone());
                 batch = batch.put(keys.filed(order_key, Place { due_ms, number }), stored.filed_value(0));

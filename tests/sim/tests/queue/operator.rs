@@ -408,7 +408,8 @@ impl Operator {
 async fn copy(rows: &[Row], to: &Client, at_once: usize) -> Outcome {
     let mut batch = WriteBatch::new();
     for row in rows {
-        let is_leased = row.key.starts_with(b"q/.queue/crew/") && row.value != "taken over";
+        let is_of_takeover = row.value == "taken over" || row.key == "q/.queue/crew/relieved";
+        let is_leased = row.key.starts_with(b"q/.queue/crew/") && !is_of_takeover;
         let expires = is_leased || row.key.starts_with(b"q/.queue/delayed/00000001000/timer/");
         let (key, value) = (row.key.clone(), row.value.clone());
         batch = if expires { batch.put_for(TTL, key, value) } else { batch.put(key, value) };
