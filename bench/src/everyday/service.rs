@@ -134,7 +134,7 @@ impl<'a> Service<'a> {
         Ok(Self { plan, nodes, instances, version, _directory: directory })
     }
 
-    /// Fixes the partitions, and writes the rows and keys.
+    /// Fixes the partitions, writes the rows and keys, and completes the jobs.
     pub(super) async fn load(&self) -> Outcome<()> {
         let Instance { client, users, .. } = &self.instances[0];
         let fixed = SettingsChange::default().split_size(SplitLimit::Off).split_load(SplitLimit::Off).merge(false);
@@ -148,6 +148,7 @@ impl<'a> Service<'a> {
             let keys = (first..first + BATCH_KEYS).map(|number| format!("key/{number}"));
             client.write(keys.fold(WriteBatch::new(), |batch, key| batch.put(key, vec![7_u8; VALUE_BYTES]))).await?;
         }
+        self.instances[0].jobs.complete(self.plan.completed_jobs).await?;
         self.load_users().await
     }
 
@@ -163,9 +164,6 @@ impl<'a> Service<'a> {
         }
 
         let jobs = &self.instances[0].jobs;
-        if matches!(call, Call::Push | Call::Run) {
-            jobs.complete(self.plan.completed_jobs).await?;
-        }
         if call == Call::Run {
             jobs.fill(BACKLOG_PER_SECOND * self.plan.seconds).await?;
             return jobs.run(callers, self.plan.window()).await;
