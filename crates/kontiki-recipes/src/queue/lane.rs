@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryFutureExt as _;
 use futures::future::{try_join_all, try_join3};
 use kontiki_client::{ScanOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
@@ -43,8 +42,7 @@ pub(super) async fn serve<'a>(context: &'a Context<'a>, lane: usize, starts: Unb
     let mut state = Lane { context, lane, starts, turn: None, busy_hints: 0 };
     let idle = SLEEP_MAX + Duration::from_secs(lane as u64);
     loop {
-        let step = state.step().or_else(|error| run::set_aside(context, error).map_ok(|()| Duration::ZERO));
-        match if context.serves(lane) { step.await } else { Ok(idle) } {
+        match if context.serves(lane) { state.step().await } else { Ok(idle) } {
             Ok(Duration::ZERO) => {}
             Ok(wait) => timeout(wait.min(idle), context.wakes[lane].notified()).await.unwrap_or_default(),
             Err(error) if error.kind() == ErrorKind::ConditionFailed => sleep(CONFLICT_PAUSE).await,
@@ -52,7 +50,7 @@ pub(super) async fn serve<'a>(context: &'a Context<'a>, lane: usize, starts: Unb
                 tracing::debug!(queue = context.reporter.queue, %error, "a worker repeats a step");
                 sleep(RETRY_AFTER).await;
             }
-            Err(error) => return Err(error),
+            Err(error) => run::set_aside(context, error).await?,
         }
     }
 }

@@ -124,7 +124,7 @@ async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobF
 /// Moves the row that an error names as undecodable to a dead letter. Returns any other error.
 pub(super) async fn set_aside(context: &Context<'_>, error: Error) -> Result<(), Error> {
     let Some(Foreign(key)) = error.source().and_then(|source| source.downcast_ref()) else { return Err(error) };
-    let Some(row) = context.client.get(key.clone()).await? else { return Ok(()) };
+    let Some(row) = retry_transient(|| context.client.get(key.clone())).await? else { return Ok(()) };
     let letter = Stored::undecodable(row, format!("{}; its value is the body of this dead letter", error.message()));
     report_mistake(context, letter.removal(), letter).await
 }

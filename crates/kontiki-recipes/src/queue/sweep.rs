@@ -2,9 +2,8 @@
 //! held back by a dead letter that is gone. It also reports the waits of jobs that no step looks at, because others are ahead of them.
 
 use bytes::Bytes;
-use futures::TryFutureExt as _;
 use kontiki_client::{ScanOptions, WriteBatch};
-use kontiki_types::{Error, key};
+use kontiki_types::{Error, ErrorKind, key};
 use tokio::time::sleep;
 
 use super::context::Context;
@@ -20,9 +19,9 @@ pub(super) async fn run(context: &Context<'_>) -> Result<(), Error> {
     // Workers begin in different lanes, so that frequent deploys leave none unswept.
     let mut from = context.keys.in_lane(crc32fast::hash(context.id.as_bytes()) as usize % LANES, LINES, &[]);
     loop {
-        let same_page = from.clone();
-        match sweep(context, from.clone()).or_else(|error| run::set_aside(context, error).map_ok(|()| same_page)).await {
+        match sweep(context, from.clone()).await {
             Ok(next) => from = next,
+            Err(error) if error.kind() == ErrorKind::Undecodable => run::set_aside(context, error).await?,
             Err(error) => tracing::debug!(queue = context.reporter.queue, %error, "a worker postpones its sweep"),
         }
         sleep(TICK).await;
