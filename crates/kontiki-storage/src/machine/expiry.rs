@@ -153,7 +153,7 @@ impl ApplyContext<'_, '_> {
         let Some((ttl_set_at, _)) = record.filter(|_| !waits) else { return Ok(false) };
         self.batch.delete(&Key::Timed { key }.encode());
         self.deadlines.insert(key.clone(), None);
-        let is_same = self.newest(key)?.is_some_and(|(newest, _)| newest == ttl_set_at);
+        let is_same = self.head(key)?.is_some_and(|head| head.version == ttl_set_at);
         if is_same {
             self.expire(key, version);
         }

@@ -65,7 +65,7 @@ impl ApplyContext<'_, '_> {
                 Op::Delete { key } => {
                     let existed = match plan.rows.get(key) {
                         Some(planned) => planned.is_some(),
-                        None => self.newest(key)?.is_some(),
+                        None => self.head(key)?.is_some(),
                     };
                     if existed {
                         plan.set(key, None, None);

@@ -191,6 +191,10 @@ fn a_blind_put_never_reads_and_an_apply_is_one_batch() {
     let absent = |key| Condition::Absent { key: user(key) };
     apply(&mut machine, &[write(vec![absent("x")], vec![put("x", "1")]), write(vec![], vec![Op::Delete { key: user("x") }])]);
     assert_eq!(count(), (1, 1));
+    let exists = |key| Condition::Exists { key: user(key) };
+    let update = write(vec![exists("a"), exists("b")], vec![Op::PutKeepingTtl { key: user("b"), value: "4".into() }]);
+    apply(&mut machine, &[update, write(vec![exists("a"), exists("c")], vec![Op::Delete { key: user("c") }])]);
+    assert_eq!(count(), (3, 1));
     apply(&mut machine, &[write(vec![], vec![Op::DeleteRange { start: user("a"), end: user("z") }])]);
     assert_eq!(count(), (1, 1));
     assert_eq!(machine.apply(&[]).expect("nothing to do"), Applied::default());

@@ -16,6 +16,15 @@ use crate::ends::Ends;
 use crate::mvcc::{self, Flags};
 use crate::schema::Key;
 
+impl Plan {
+    /// Plans to keep the expiry of a key, if the flags of its record say that it has one.
+    fn keep_expiry(&mut self, key: &Bytes, flags: Flags) {
+        if let Flags::Ends(_) = flags {
+            self.side_effects.lives.insert(key.clone(), KEPT);
+        }
+    }
+}
+
 impl ApplyContext<'_, '_> {
     pub(super) fn plan_add(&self, key: &Bytes, increment: &Increment, plan: &mut Plan) -> Result<OpResult, Stop> {
         let old = self.plan_update(key, plan)?;
@@ -28,8 +37,17 @@ impl ApplyContext<'_, '_> {
     }
 
     pub(super) fn plan_put_keeping(&self, key: &Bytes, value: &Bytes, plan: &mut Plan) -> Result<(), Stop> {
+        let exists = match plan.rows.get(key) {
+            Some(planned) => planned.is_some(),
+            None => {
+                let head = self.head(key)?;
+                plan.keep_expiry(key, head.map_or(Flags::None, |head| head.flags));
+                head.is_some()
+            }
+        };
+
         // A key that has expired would otherwise come back without an expiry.
-        if self.plan_update(key, plan)?.is_none() && self.is_strict {
+        if !exists && self.is_strict {
             return Err(Reject::ConditionFailed { index: Reject::KEPT_TTL_INDEX, key: key.clone(), version: None }.into());
         }
         plan.rows.insert(key.clone(), Some(value.clone()));
@@ -43,9 +61,7 @@ impl ApplyContext<'_, '_> {
             return Ok(planned.clone());
         }
         let (value, flags) = self.newest_with_flags(key)?;
-        if let Flags::Ends(_) = flags {
-            plan.side_effects.lives.insert(key.clone(), KEPT);
-        }
+        plan.keep_expiry(key, flags);
         Ok(value)
     }
 

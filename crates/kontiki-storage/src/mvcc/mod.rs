@@ -58,6 +58,20 @@ pub(crate) fn value_of(newest: Option<(Bytes, Bytes)>) -> Result<Option<(Version
     })
 }
 
+/// What is known of a live key without its value.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Head {
+    pub(crate) version: Version,
+    pub(crate) flags: Flags,
+}
+
+/// Like [`value_of`], but without the value.
+pub(crate) fn head_of(newest: Option<(Bytes, Bytes)>) -> Result<Option<Head>, Fault> {
+    let Some((found, record)) = newest else { return Ok(None) };
+    let version = version_of(&found)?;
+    Ok((kind(&found, &record)? == Kind::Put).then(|| Head { version, flags: flags(&record) }))
+}
+
 /// Decodes the value and the flags from a result of [`Engine::newest`].
 pub(crate) fn value_and_flags(newest: Option<(Bytes, Bytes)>) -> Result<(Option<Bytes>, Flags), Fault> {
     let found = newest.as_ref().map_or(Flags::None, |(_, record)| flags(record));
