@@ -62,7 +62,7 @@ impl Level {
     pub const TOUCH: Self = Self(18);
     /// Backups that hold the replication factors and the split limits.
     pub const SAVED_SETTINGS: Self = Self(18);
-    /// Writes to tables that rely on a witness in place of the schema record. The upgrades of older programs revoke none.
+    /// Writes to tables that rely on a witness in place of the schema record. It keeps older programs from upgrading them.
     pub const WITNESSES: Self = Self(18);
     /// Short scans on the multiplexed stream.
     pub const STREAMED_SCANS: Self = Self(18);

@@ -4,7 +4,7 @@
 //!   NAME/.rows/KEY                 the encoded value
 //!   NAME/.index/INDEX/VALUE KEY    KEY
 //!   NAME/.index/INDEX/VALUE        KEY, in a unique index
-//!   NAME/.schema, NAME/.upgrade    the schema record of a versioned table, and the position of its upgrade
+//!   NAME/.schema, NAME/.upgrade    the schema record of a versioned table, and the position of its upgrade or the guard
 //!   NAME/.schema-mixed             the record's version, once another version has put a JSON object
 //!   NAME/.schema-witness/...       lists a row that stands for the record in its partition
 //! ```
@@ -68,6 +68,7 @@ pub(super) struct RawTable {
     /// The prefix of all rows.
     pub(super) rows: Key,
     pub(super) schema_key: Bytes,
+    pub(super) position_key: Bytes,
     pub(super) mixed_key: Bytes,
     /// The row version of the last schema record for which this handle has found an announcement in `mixed_key`, or 0.
     pub(super) announced_for: AtomicU64,
@@ -101,13 +102,16 @@ impl RawTable {
         check_name("table", name, "/.")?;
         let rows = Key::new(format!("{name}/.rows/"));
         let schema_key = Bytes::from(format!("{name}/.schema"));
-        let witnesses = Witnesses::new(client, rows.clone(), schema_key.clone(), Key::new(format!("{name}/.schema-witness/")));
+        let position_key = Bytes::from(format!("{name}/.upgrade"));
+        let list = Key::new(format!("{name}/.schema-witness/"));
+        let witnesses = Witnesses::new(client, rows.clone(), schema_key.clone(), position_key.clone(), list);
 
         Ok(Self {
             client: client.clone(),
             name: name.to_owned(),
             rows,
             schema_key,
+            position_key,
             mixed_key: format!("{name}/.schema-mixed").into(),
             announced_for: AtomicU64::new(0),
             hints: Mutex::default(),

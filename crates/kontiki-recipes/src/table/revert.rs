@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use super::entries::UniqueViolation;
 use super::expiry::Expiry;
 use super::layout::{RawIndex, RawTable, Span};
+use super::witness::is_position;
 use super::write::Unknown;
 
 /// The maximum number of rows that are compared and written concurrently.
@@ -69,8 +70,8 @@ impl RawTable {
         let now = min_version(self.client.get(self.schema_key.clone()).await?)?;
 
         // An upgrade raises the version when it starts.
-        let position = self.client.get_with(format!("{}/.upgrade", self.name), ReadLevel::Snapshot(version)).await?;
-        if now <= then && position.value.is_none() {
+        let position = self.client.get_with(&self.position_key, ReadLevel::Snapshot(version)).await?;
+        if now <= then && position.value.filter(is_position).is_none() {
             return Ok(());
         }
 

@@ -69,8 +69,7 @@ pub(super) struct Permit {
 impl RawTable {
     pub(super) fn permit(&self, key: &Bytes) -> Option<Permit> {
         let record = self.hints.lock().record.clone()?;
-        // Until its version has upgraded the table, a handle must expect the upgrade of a lower one, which may revoke nothing.
-        let witness = if record.is_own { self.witnesses.find(key, record.row.version) } else { None };
+        let witness = self.witnesses.find(key, record.row.version);
         Some(Permit { record, witness })
     }
 

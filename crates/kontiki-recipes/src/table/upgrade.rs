@@ -25,6 +25,7 @@ use super::entries::{Action, Edit};
 use super::layout::{RawIndex, RawTable};
 use super::read::{Fetcher, Source};
 use super::schema::{Admitted, Listed, Schema};
+use super::witness::is_position;
 use crate::calls::RETRY_AFTER;
 
 /// The maximum number of keys in a page. Pages shrink if they conflict with writers, or exceed a limit of transactions.
@@ -84,7 +85,6 @@ struct Upgrade<'a> {
     page_keys: u64,
     /// The number of consecutive conflicts of pages with one key.
     conflicts: u32,
-    position_key: Bytes,
     /// The version of the record after which this call has last revoked the witnesses.
     revoked_after: Version,
     /// Whether a finished index has lacked an entry. Its function may have changed, so it may have stale entries too.
@@ -105,7 +105,6 @@ impl RawTable {
                 seen: None,
                 page_keys: PAGE_KEYS_MAX,
                 conflicts: 0,
-                position_key: format!("{}/.upgrade", self.name).into(),
                 revoked_after: Version::ZERO,
                 has_found_missing: AtomicBool::new(false),
                 rewritten: 0,
@@ -180,13 +179,13 @@ impl Upgrade<'_> {
 
     async fn step(&self, tx: &mut Transaction) -> Result<Step, Error> {
         let table = self.table;
-        let position_key = self.position_key.clone();
+        let position_key = table.position_key.clone();
         let stored = tx.batch_get([&table.schema_key[..], &position_key[..]]).await?.pop().flatten();
         let Admitted { mut schema, is_changed } = table.admit(tx, self.version).await?;
         let before = schema.clone();
         let has_begun = self.has_begun(&schema);
         let record = tx.row_before_writes(&table.schema_key).map_or(Version::ZERO, |record| record.version);
-        let step = match stored.map(|row| self.parse(&row)).transpose()? {
+        let step = match stored.filter(is_position).map(|row| self.parse(&row)).transpose()? {
             Some(position) if has_begun && self.seen.as_ref() != Some(&position) => Step::Overtaken(position),
             // An upgrade revokes the witnesses before it moves the position beyond the first row.
             Some(position) if has_begun && position.next == table.rows.as_ref() && record != self.revoked_after => {

@@ -10,6 +10,7 @@ use kontiki_types::{Error, ReadLevel, Reject, Row, Version, key, limits};
 
 use super::layout::RawTable;
 use super::schema::{RESTORING, Schema};
+use super::witness::is_position;
 
 /// The number of rows that are read at once for the entries of an index. Each may have the largest size of a value.
 const READS_AT_ONCE: usize = 32;
@@ -143,7 +144,7 @@ impl TableView {
 
     /// Returns whether an upgrade has started, and has not finished. It may have been interrupted.
     pub async fn is_upgrading(&self) -> Result<bool, Error> {
-        Ok(self.0.client.get(format!("{}/.upgrade", self.0.name)).await?.is_some())
+        Ok(self.0.client.get(&self.0.position_key).await?.as_ref().is_some_and(is_position))
     }
 
     /// Counts the rows, and stops at `limit`.

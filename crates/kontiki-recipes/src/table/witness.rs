@@ -11,6 +11,9 @@
 //! **Invariant:** a witness stays listed for as long as its row has the listed version. A writer has therefore either read the
 //! record of an upgrade, or its witness changes before that upgrade reads any row. Deleting the table changes all witnesses too.
 //! No clock is part of this argument. Leases expire only so that writers also notice the other changes of the record.
+//!
+//! The upgrade of Kontiki 0.1.12 rewrites no witness. A lease therefore needs the *guard*, a value
+//! of `NAME/.upgrade` at which that upgrade fails before it has changed anything.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +34,13 @@ const LEASE: Duration = Duration::from_secs(1);
 const CANDIDATES: u64 = 16;
 /// The key of a witness is part of another key, and of every write.
 const KEY_BYTES_MAX: usize = 2048;
+/// Takes the place of an upgrade's position while there is none. It is no tuple.
+const GUARD: &str = "witnesses";
+
+/// Returns whether the content of `NAME/.upgrade` is the position of an upgrade.
+pub(super) fn is_position(row: &Row) -> bool {
+    row.value != GUARD
+}
 
 #[derive(Clone)]
 pub(super) struct Witness {
@@ -69,14 +79,15 @@ pub(super) struct Witnesses {
     client: Client,
     rows: Key,
     schema_key: Bytes,
+    position_key: Bytes,
     /// The prefix of the keys that list the witnesses of all handles.
     list: Key,
     partitions: Mutex<BTreeMap<PartitionId, Partition>>,
 }
 
 impl Witnesses {
-    pub(super) fn new(client: &Client, rows: Key, schema_key: Bytes, list: Key) -> Arc<Self> {
-        Arc::new(Self { client: client.clone(), rows, schema_key, list, partitions: Mutex::default() })
+    pub(super) fn new(client: &Client, rows: Key, schema_key: Bytes, position_key: Bytes, list: Key) -> Arc<Self> {
+        Arc::new(Self { client: client.clone(), rows, schema_key, position_key, list, partitions: Mutex::default() })
     }
 
     /// Returns the witness that stands for a version of the record in a write of this row, if there is one. It never waits.
@@ -116,10 +127,7 @@ impl Witnesses {
         for witness in self.listed().await? {
             if let Some(row) = self.unchanged(&witness).await? {
                 let rewrite = WriteBatch::new().if_version(row.key.clone(), row.version).put_keeping_ttl(row.key, row.value);
-                match self.client.write(rewrite).await {
-                    Err(error) if error.kind() != ErrorKind::ConditionFailed => return Err(error),
-                    _ => {}
-                }
+                self.write_if_current(rewrite).await?;
             }
             self.client.delete(self.listed_at(&witness)).await?;
         }
@@ -147,9 +155,28 @@ impl Witnesses {
         let Some(witness) = witness else { return Ok(None) };
 
         let until = Instant::now() + LEASE;
-        let rows = self.client.get_many([self.listed_at(&witness), self.schema_key.clone()]).await?;
-        let [Some(_), Some(record)] = &rows[..] else { return Ok(None) };
-        Ok(Some(Lease { witness, record: record.version, until }))
+        let keys = [self.listed_at(&witness), self.schema_key.clone(), self.position_key.clone()];
+        let mut rows = self.client.get_many(&keys).await?;
+        if matches!(rows[..], [Some(_), Some(_), None]) {
+            self.put_guard().await?;
+            rows = self.client.get_many(&keys).await?;
+        }
+
+        let [Some(_), Some(record), Some(guard)] = &rows[..] else { return Ok(None) };
+        Ok((!is_position(guard)).then_some(Lease { witness, record: record.version, until }))
+    }
+
+    async fn put_guard(&self) -> Result<(), Error> {
+        let batch = WriteBatch::new().if_exists(&self.schema_key).if_absent(&self.position_key);
+        self.write_if_current(batch.put(&self.position_key, GUARD)).await
+    }
+
+    /// Writes a batch that is unnecessary if one of its conditions fails.
+    async fn write_if_current(&self, batch: WriteBatch) -> Result<(), Error> {
+        match self.client.write(batch).await {
+            Err(error) if error.kind() != ErrorKind::ConditionFailed => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Returns a listed witness in a partition's range. It lists a new one if necessary, and removes those that have changed.

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use kontiki_client::Client;
+use kontiki_client::{Client, Key};
 use kontiki_recipes::inspect::TableView;
 use kontiki_recipes::{Index, SchemaError, Table};
 use kontiki_testing::{Hang, Outcome};
-use kontiki_types::{Error, ErrorKind, ReadLevel};
+use kontiki_types::{Bytes, Error, ErrorKind, ReadLevel};
 use tokio::time::{Instant, sleep};
 
 use super::scene::{SECOND, play};
@@ -117,6 +117,21 @@ fn an_upgrade_shuts_out_a_writer_that_relies_on_a_witness() {
             assert_eq!(written.map_err(|error| SchemaError::of(&error)), Err(Some(SchemaError::Outdated)));
             assert_eq!(by_double.check().await?, []);
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn witnesses_keep_out_only_the_upgrade_that_would_not_revoke_them() {
+    play(async |_, client| {
+        let table = write_past_the_record(&client, "t", false).await?;
+
+        // This is how Kontiki 0.1.12 reads the position, before each step of an upgrade.
+        let guard = client.get("t/.upgrade").await?.ok_or("no guard")?;
+        assert!(Key::decode::<(Bytes, Bytes)>(&guard.value).is_err());
+
+        assert!(!TableView::new(&client, "t")?.is_upgrading().await?);
+        assert!(table.upgrade(|_, n| Ok(n + 1)).await? > 0);
         Ok(())
     });
 }

@@ -56,8 +56,8 @@ impl Upgrade<'_> {
         while let Some(Planned { batch, next, rewritten }) = planned {
             let batch = batch
                 .if_version(record.key.clone(), record.version)
-                .if_value(self.position_key.clone(), position.encode())
-                .put(self.position_key.clone(), next.encode());
+                .if_value(table.position_key.clone(), position.encode())
+                .put(table.position_key.clone(), next.encode());
             let (committed, following) = join(table.client.write(batch), self.plan(&admitted.schema, &next)).await;
             committed?;
 
