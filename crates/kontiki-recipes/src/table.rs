@@ -66,6 +66,7 @@ use kontiki_client::{Client, DecodeKey, EncodeKey, Key, Transaction, WatchOption
 use kontiki_types::{Error, Row, Version};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
 pub use self::codec::{Codec, CodecError};
 use self::codec::{Json, Typed};
@@ -361,16 +362,18 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     pub async fn update<Q: KeyLike<K> + ?Sized>(&self, key: &Q, change: impl FnOnce(&mut V) + Clone) -> Result<Option<V>, Error> {
         let table = Arc::clone(&self.0);
         let key = self.stored_key(key);
+        let began = Instant::now();
 
         // An error or a panic for an outdated row is not the outcome of this call.
-        if let Some((attempt, row)) = table.raw.try_read(Bytes::from(&key)).await?
+        if let Some((attempt, row)) = table.raw.try_read(Bytes::from(&key), began).await?
             && let Ok(Ok((value, (_, encoded)))) = panics::catch(|| table.changed(key.clone(), &row, change.clone()))
             && attempt.write_back(row, encoded).await?.is_some()
         {
             return Ok(Some(value));
         }
 
-        let updated = self.0.raw.client.transact(async move |tx| {
+        let client = self.0.raw.client.since(began);
+        let updated = client.transact(async move |tx| {
             let Some(row) = table.raw.read_for_write(tx, &Bytes::from(&key)).await? else { return Ok(None) };
             let (value, encoded) = table.changed(key, &row, change)?;
             table.raw.write_back(tx, encoded).await?;

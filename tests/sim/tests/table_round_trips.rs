@@ -180,3 +180,33 @@ fn an_upgrade_and_a_delete_overlap_their_pages() {
         Ok(())
     });
 }
+
+async fn impatient_table(client: Client, timeout: Duration) -> Result<Table<u64, Member>, Error> {
+    let table = members(&client.with_timeout(timeout))?.table;
+    table.update(&0, |row| row.2 += 1).await?;
+    Ok(table)
+}
+
+/// The direct write of an existing row fails after one round trip, and the transaction needs another.
+#[test]
+fn a_direct_write_and_its_transaction_share_one_timeout() {
+    Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
+        let client = cluster.client().await?;
+        gather_leaders(&client, 1).await?;
+        load(&client, 1).await?;
+
+        let timeout = ROUND_TRIP * 3 / 2;
+        cluster.on(LEADER, |node| impatient_table(node.client(), 100 * ROUND_TRIP)).await??;
+        let table = cluster.on(LEADER, move |node| impatient_table(node.client(), timeout)).await??;
+        slow_down(&cluster).await?;
+
+        let insert = async move {
+            let since = Instant::now();
+            assert!(table.insert(&1, &(1, 0, 0)).await.is_err());
+            since.elapsed()
+        };
+        let took = cluster.on(LEADER, move |_| insert).await?;
+        assert!(took < timeout + ROUND_TRIP / 4, "{took:?}");
+        Ok(())
+    });
+}

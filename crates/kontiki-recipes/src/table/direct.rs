@@ -7,7 +7,8 @@
 //! ```
 //!
 //! **Invariant:** no result and no refusal rests on these guesses. A call here either commits, or fails like any write, or returns
-//! `None` and has changed nothing. It tries only once.
+//! `None` and has changed nothing. It tries only once, and shares the
+//! client's timeout with the transaction: both count it from `began`.
 
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_client::WriteBatch;
 use kontiki_types::{Error, ErrorKind, OpResult, Reject, Row, Version, WriteReply};
+use tokio::time::Instant;
 
 use super::entries::Action;
 use super::expiry::Expiry;
@@ -36,19 +38,26 @@ pub(super) struct Attempt<'a> {
     key: Bytes,
     /// `None` in a plain table.
     permit: Option<Permit>,
+    began: Instant,
 }
 
 impl RawTable {
-    fn attempt(&self, key: &Bytes) -> Option<Attempt<'_>> {
+    fn attempt(&self, key: &Bytes, began: Instant) -> Option<Attempt<'_>> {
         if self.client.is_busy(key) || self.hints.lock().is_busy(key) {
             return None;
         }
         let permit = if self.version().ok()?.is_some() { Some(self.permit(key)?) } else { None };
-        Some(Attempt { table: self, key: key.clone(), permit })
+        Some(Attempt { table: self, key: key.clone(), permit, began })
     }
 
-    pub(super) async fn try_put(&self, key: &Bytes, value: &Bytes, expiry: Expiry) -> Result<Option<Version>, Error> {
-        let Some(attempt) = self.attempt(key) else { return Ok(None) };
+    pub(super) async fn try_put(
+        &self,
+        key: &Bytes,
+        value: &Bytes,
+        expiry: Expiry,
+        began: Instant,
+    ) -> Result<Option<Version>, Error> {
+        let Some(attempt) = self.attempt(key, began) else { return Ok(None) };
         let expects_insert = self.hints.lock().expects_insert();
         let old = if self.recode.is_none() && self.seal().is_empty() {
             Old::Any
@@ -62,8 +71,14 @@ impl RawTable {
         attempt.put(old, value.clone(), expiry).await
     }
 
-    pub(super) async fn try_put_if(&self, expected: Version, key: &Bytes, value: &Bytes) -> Result<Option<Version>, Error> {
-        let Some(attempt) = self.attempt(key) else { return Ok(None) };
+    pub(super) async fn try_put_if(
+        &self,
+        expected: Version,
+        key: &Bytes,
+        value: &Bytes,
+        began: Instant,
+    ) -> Result<Option<Version>, Error> {
+        let Some(attempt) = self.attempt(key, began) else { return Ok(None) };
         if expected == Version::ZERO {
             return attempt.put(Old::Absent, value.clone(), Expiry::Never).await;
         }
@@ -74,17 +89,17 @@ impl RawTable {
     }
 
     /// Begins an update, which [`Attempt::write_back`] completes.
-    pub(super) fn try_read(&self, key: Bytes) -> BoxFuture<'_, Result<Option<(Attempt<'_>, Row)>, Error>> {
+    pub(super) fn try_read(&self, key: Bytes, began: Instant) -> BoxFuture<'_, Result<Option<(Attempt<'_>, Row)>, Error>> {
         Box::pin(async move {
-            let Some(attempt) = self.attempt(&key) else { return Ok(None) };
+            let Some(attempt) = self.attempt(&key, began) else { return Ok(None) };
             let Some(Old::Is(row)) = attempt.read().await? else { return Ok(None) };
             Ok(Some((attempt, row)))
         })
     }
 
     /// Returns whether the row existed.
-    pub(super) async fn try_delete(&self, key: &Bytes) -> Result<Option<bool>, Error> {
-        let Some(attempt) = self.attempt(key) else { return Ok(None) };
+    pub(super) async fn try_delete(&self, key: &Bytes, began: Instant) -> Result<Option<bool>, Error> {
+        let Some(attempt) = self.attempt(key, began) else { return Ok(None) };
         let old = if self.seal().is_empty() { Some(Old::Any) } else { attempt.read().await? };
         let Some(batch) = old.and_then(|old| attempt.prepare(&old, None)) else { return Ok(None) };
 
@@ -92,8 +107,8 @@ impl RawTable {
         Ok(reply.map(|reply| reply.results.last() == Some(&OpResult::Deleted { existed: true })))
     }
 
-    pub(super) async fn try_touch(&self, key: &Bytes, ttl: Duration) -> Result<Option<Version>, Error> {
-        let Some(attempt) = self.attempt(key) else { return Ok(None) };
+    pub(super) async fn try_touch(&self, key: &Bytes, ttl: Duration, began: Instant) -> Result<Option<Version>, Error> {
+        let Some(attempt) = self.attempt(key, began) else { return Ok(None) };
         let batch = attempt.permitted().if_exists(key.clone()).touch(key.clone(), ttl);
         Ok(attempt.commit(batch).await?.map(|reply| reply.version))
     }
@@ -159,8 +174,8 @@ impl<'a> Attempt<'a> {
     }
 
     async fn commit(self, batch: WriteBatch) -> Result<Option<WriteReply>, Error> {
-        let Self { table, key, permit } = self;
-        let error = match table.client.write(batch).await {
+        let Self { table, key, permit, began } = self;
+        let error = match table.client.since(began).write(batch).await {
             Ok(reply) => {
                 table.hints.lock().note_written(&key, reply.version);
                 return Ok(Some(reply));

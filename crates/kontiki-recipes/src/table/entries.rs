@@ -84,7 +84,8 @@ impl RawTable {
     pub(super) async fn prepare(&self, tx: &mut Transaction, edits: Vec<Edit>) -> Result<Vec<Edit>, Error> {
         let (kept, mut edits): (Vec<_>, Vec<_>) = edits.into_iter().partition(|edit| edit.action == Action::Keep);
         let mut entries = Fetcher::new(kept.into_iter().map(|edit| (edit.entry_key.clone(), edit)).collect());
-        while let Some((edit, entry)) = entries.next(&mut Source::Latest(&self.client)).await? {
+        let client = self.client.with_timeout(tx.time_left());
+        while let Some((edit, entry)) = entries.next(&mut Source::Latest(&client)).await? {
             if !self.is_own(&edit, entry.as_ref()) {
                 edits.push(edit);
             }

@@ -9,6 +9,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use kontiki_client::{Client, ScanOptions, Transaction};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
+use tokio::time::Instant;
 
 use super::layout::{RawIndex, RawTable, Span};
 
@@ -264,29 +265,30 @@ impl RawTable {
     /// value, it is the only such row at that moment, however stale the entry was. Only an absent entry needs a quorum itself.
     pub(super) fn owner<'a>(&'a self, index: &'a RawIndex, entry_key: &'a Bytes) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
+            let began = Instant::now();
             if let Some(entry) = self.client.get_unconfirmed(entry_key).await?
-                && let Some(Some(row)) = self.get_if_finished(index, &self.target(&entry)).await?
+                && let Some(Some(row)) = self.get_if_finished(index, &self.target(&entry), began).await?
                 && self.confirms(index, &row, entry_key)
             {
                 return Ok(Some(row));
             }
 
-            if let Some(entry) = self.get_if_finished(index, entry_key).await? {
+            if let Some(entry) = self.get_if_finished(index, entry_key, began).await? {
                 let Some(entry) = entry else { return Ok(None) };
-                if let Some(row) = self.client.get(self.target(&entry)).await?.filter(|row| self.confirms(index, row, entry_key))
-                {
+                let row = self.client.since(began).get(self.target(&entry)).await?;
+                if let Some(row) = row.filter(|row| self.confirms(index, row, entry_key)) {
                     return Ok(Some(row));
                 }
             }
 
             // The value may have moved to another row between the two reads.
-            self.client.transact(async |tx| self.look_up_in(tx, index, entry_key).await).await
+            self.client.since(began).transact(async |tx| self.look_up_in(tx, index, entry_key).await).await
         })
     }
 
     /// Reads a key together with the record. Returns `None` unless that calls the index finished.
-    async fn get_if_finished(&self, index: &RawIndex, key: &[u8]) -> Result<Option<Option<Row>>, Error> {
-        let (row, Some(record)) = self.client.get_pair(key, &self.schema_key).await? else { return Ok(None) };
+    async fn get_if_finished(&self, index: &RawIndex, key: &[u8], began: Instant) -> Result<Option<Option<Row>>, Error> {
+        let (row, Some(record)) = self.client.since(began).get_pair(key, &self.schema_key).await? else { return Ok(None) };
         Ok(self.is_finished_in(&record, index)?.then_some(row))
     }
 

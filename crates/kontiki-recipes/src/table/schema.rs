@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -113,7 +114,7 @@ impl RawTable {
     /// Checks that this handle may write, and makes the transaction conditional on the record.
     pub(super) async fn admit(&self, tx: &mut Transaction, version: u32) -> Result<Admitted, Error> {
         let Some(row) = tx.get(self.schema_key.clone()).await? else {
-            return Ok(Admitted { schema: self.first_schema(version).await?, is_changed: true });
+            return Ok(Admitted { schema: self.first_schema(version, tx.time_left()).await?, is_changed: true });
         };
         let admitted = self.admit_record(&row, version)?;
         self.remember(row, &admitted, version);
@@ -165,8 +166,9 @@ impl RawTable {
 
     /// Returns the record for a table that has none. The indexes of an empty table are complete. The scan need not be part of the
     /// transaction, because a concurrent first put conflicts on the record.
-    async fn first_schema(&self, version: u32) -> Result<Schema, Error> {
-        let is_empty = self.client.scan(Span::prefix(&self.rows).options().keys_only().limit(1)).try_next().await?.is_none();
+    async fn first_schema(&self, version: u32, timeout: Duration) -> Result<Schema, Error> {
+        let client = self.client.with_timeout(timeout);
+        let is_empty = client.scan(Span::prefix(&self.rows).options().keys_only().limit(1)).try_next().await?.is_none();
         let finished = self.seal().iter().filter(|_| is_empty);
         let indexes = finished.map(|index| (index.name.clone(), Listed { unique: index.is_unique, finished: true })).collect();
         Ok(Schema { min_version: 0, version, indexes, contended: None })

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Row, Version};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::entries::Action;
 use super::expiry::Expiry;
@@ -38,16 +38,17 @@ impl RawTable {
                 self.check_may_expire(&key)?;
             }
 
-            if tx.is_none() && self.version()?.is_some() && self.try_put(&key, &value, expiry).await?.is_some() {
+            let began = Instant::now();
+            if tx.is_none() && self.version()?.is_some() && self.try_put(&key, &value, expiry, began).await?.is_some() {
                 return Ok(());
             }
 
             if tx.is_none() && self.version()?.is_some() && self.replaces_whole_row(&value) {
-                return self.client.transact(async |tx| self.overwrite(tx, &key, &value, expiry).await).await;
+                return self.client.since(began).transact(async |tx| self.overwrite(tx, &key, &value, expiry).await).await;
             }
 
             if self.version()?.is_some() {
-                return self.replace(tx, key, Some(value), expiry).await.map(drop);
+                return self.replace(tx, key, Some(value), expiry, began).await.map(drop);
             }
 
             let Some(tx) = tx else { return self.client.write(expiry.put(WriteBatch::new(), key, value)).await.map(drop) };
@@ -69,11 +70,13 @@ impl RawTable {
     /// Puts a row if it has a version, or is absent for `Version::ZERO`. Returns the version of the write.
     pub(super) fn put_if(&self, expected: Version, row: (Bytes, Bytes)) -> BoxFuture<'_, Result<Version, Error>> {
         Box::pin(async move {
-            if let Some(version) = self.try_put_if(expected, &row.0, &row.1).await? {
+            let began = Instant::now();
+            if let Some(version) = self.try_put_if(expected, &row.0, &row.1, began).await? {
                 return Ok(version);
             }
 
-            let ((), version) = self.client.transact_with(async |tx| self.put_if_in(tx, expected, row.clone()).await).await?;
+            let client = self.client.since(began);
+            let ((), version) = client.transact_with(async |tx| self.put_if_in(tx, expected, row.clone()).await).await?;
             version.ok_or_else(|| Error::new(ErrorKind::Internal, "the transaction of a put has written nothing"))
         })
     }
@@ -130,11 +133,13 @@ impl RawTable {
         Box::pin(async move {
             self.check_may_expire(&key)?;
             let Some(version) = self.version()? else { return self.client.touch(key, ttl).await };
-            if self.try_touch(&key, ttl).await?.is_some() {
+            let began = Instant::now();
+            if self.try_touch(&key, ttl, began).await?.is_some() {
                 return Ok(true);
             }
 
-            let touched = self.client.transact(async |tx| {
+            let client = self.client.since(began);
+            let touched = client.transact(async |tx| {
                 self.admit(tx, version).await?;
                 tx.also(WriteBatch::new().if_exists(key.clone()).touch(key.clone(), ttl));
                 Ok(())
@@ -152,12 +157,14 @@ impl RawTable {
             if self.version()?.is_none() && tx.is_none() {
                 return Ok(self.client.delete(key).await?.existed);
             }
+
+            let began = Instant::now();
             if tx.is_none()
-                && let Some(existed) = self.try_delete(&key).await?
+                && let Some(existed) = self.try_delete(&key, began).await?
             {
                 return Ok(existed);
             }
-            self.replace(tx, key, None, Expiry::Never).await
+            self.replace(tx, key, None, Expiry::Never, began).await
         })
     }
 
@@ -178,10 +185,14 @@ impl RawTable {
         key: Bytes,
         value: Option<Bytes>,
         expiry: Expiry,
+        began: Instant,
     ) -> Result<bool, Error> {
         match tx {
             Some(tx) => self.replace_in(tx, &key, value, expiry, Unknown::Keep).await,
-            None => self.client.transact(async |tx| self.replace_in(tx, &key, value.clone(), expiry, Unknown::Keep).await).await,
+            None => {
+                let client = self.client.since(began);
+                client.transact(async |tx| self.replace_in(tx, &key, value.clone(), expiry, Unknown::Keep).await).await
+            }
         }
     }
 
