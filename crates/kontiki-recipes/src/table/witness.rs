@@ -30,6 +30,9 @@ const BUSY_WRITES: u32 = 8;
 const PERIOD: Duration = Duration::from_millis(400);
 /// For how long a witness stands for the record. It outlasts two periods, so that a busy handle renews it in time.
 const LEASE: Duration = Duration::from_secs(1);
+/// A witness that has served this many writes is replaced without waiting for the next period. If
+/// all rows change more often, looking for others would cost more than it saves.
+const USEFUL_WRITES: u64 = 64;
 /// The oldest of this many rows becomes the witness, because it is the least likely to change.
 const CANDIDATES: u64 = 16;
 /// The key of a witness is part of another key, and of every write.
@@ -58,6 +61,8 @@ struct Lease {
 #[derive(Default)]
 struct Partition {
     lease: Option<Lease>,
+    /// The number of writes that have relied on a witness since one was last given up.
+    served: u64,
     writes: u32,
     period_end: Option<Instant>,
 }
@@ -71,6 +76,14 @@ impl Partition {
         }
         self.writes += 1;
         self.writes == BUSY_WRITES
+    }
+
+    /// Ends the lease if `has_changed` holds for its witness.
+    fn give_up_if(&mut self, has_changed: impl FnOnce(&Witness) -> bool) {
+        let is_given_up = self.lease.take_if(|lease| has_changed(&lease.witness)).is_some();
+        if is_given_up && std::mem::take(&mut self.served) >= USEFUL_WRITES {
+            self.period_end = None;
+        }
     }
 }
 
@@ -104,9 +117,10 @@ impl Witnesses {
         let is_due = partition.count_write(now);
 
         // This write is about to change its own witness.
-        partition.lease.take_if(|lease| lease.witness.key == row_key);
+        partition.give_up_if(|witness| witness.key == row_key);
         let known = partition.lease.as_ref().map(|lease| lease.witness.clone());
         let is_valid = partition.lease.as_ref().is_some_and(|lease| lease.record == record && now < lease.until);
+        partition.served += u64::from(is_valid);
         drop(partitions);
 
         if is_due {
@@ -118,7 +132,7 @@ impl Witnesses {
     /// Gives up a witness whose row has changed.
     pub(super) fn forget(&self, witness: &Witness) {
         for partition in self.partitions.lock().values_mut() {
-            partition.lease.take_if(|lease| lease.witness.key == witness.key && lease.witness.version == witness.version);
+            partition.give_up_if(|own| own.key == witness.key && own.version == witness.version);
         }
     }
 
