@@ -7,9 +7,11 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use futures::future::{join, try_join};
+use futures::future::try_join;
 use kontiki_client::WriteBatch;
 use kontiki_types::{Error, ErrorKind, Row, limits};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 
 use super::{Position, Upgrade};
 use crate::table::entries::{Action, Edit};
@@ -58,8 +60,13 @@ impl Upgrade<'_> {
                 .if_version(record.key.clone(), record.version)
                 .if_value(table.position_key.clone(), position.encode())
                 .put(table.position_key.clone(), next.encode());
-            let (committed, following) = join(table.client.write(batch), self.plan(&admitted.schema, &next)).await;
-            committed?;
+
+            // In this task, the commit would stand still while the next page is being changed.
+            let client = table.client.clone();
+            let commit = async move { client.write(batch).await };
+            let commit = AbortOnDropHandle::new(tokio::spawn(commit.in_current_span()));
+            let following = self.plan(&admitted.schema, &next).await;
+            commit.await.map_err(|_| unsuitable("the commit was interrupted"))??;
 
             self.note_progress(next.clone(), rewritten);
             position = next;
