@@ -150,11 +150,13 @@ impl<'a> Merge<'a> {
             return Err(path);
         }
 
-        let removed: Vec<_> = twins.into_values().flat_map(|(_, unused)| unused).collect();
+        let mut removed: Vec<_> = twins.into_values().flat_map(|(_, unused)| unused).collect();
         if !removed.is_empty() {
             self.shortened = Some(path);
         }
 
+        // A scalar that the type only rounds or respells may be overwritten, as in a field.
+        removed.retain(|[stored, _]| matches!(text::kind(stored), b'{' | b'['));
         let lost = Tally::of_all(removed.iter().map(|pair| pair[0]), removed.iter().map(|pair| pair[1]), self.nulls);
         match lost.surplus_below(&self.names) {
             Some(path) if has_other => return Err(path),

@@ -126,6 +126,16 @@ fn a_refusal_names_what_would_be_lost() {
 }
 
 #[test]
+fn a_scalar_that_the_type_respells_may_be_replaced_in_a_list() {
+    let rounded = keep(b"[0.3333333333333333,0.5]", b"[0.1,0.5,0.7]", recode::<Vec<f32>>);
+    assert_eq!(rounded, Ok(Some(b"[0.1,0.5,0.7]".to_vec())));
+
+    let stored = br#"["0:0::1","0:0::2"]"#;
+    let shortened = keep(stored, br#"["::1","::3"]"#, recode::<Vec<std::net::IpAddr>>);
+    assert_eq!(shortened, Ok(Some(br#"["0:0::1","::3"]"#.to_vec())));
+}
+
+#[test]
 fn a_very_deep_unknown_value_is_kept() {
     let deep = format!("{}{}", "[".repeat(10_000), "]".repeat(10_000));
     assert_eq!(rewrite(&format!(r#"{{"x":{deep}}}"#), r#"{"n":1}"#), Ok(format!(r#"{{"n":1,"x":{deep}}}"#)));
