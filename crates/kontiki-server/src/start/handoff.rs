@@ -52,7 +52,7 @@ impl Handoff {
 
 /// Implements methods that run in the caller's task.
 macro_rules! inline {
-    ($(fn $name:ident($($arg:ident: $kind:ty),*) $(-> $result:ty)?;)+) => {$(
+    ($(fn $name:ident($($arg:ident: $kind:ty),* $(,)?) $(-> $result:ty)?;)+) => {$(
         fn $name(&self, $($arg: $kind),*) $(-> $result)? {
             self.local.$name($($arg),*)
         }
@@ -61,7 +61,7 @@ macro_rules! inline {
 
 /// Implements methods that run on the node's threads.
 macro_rules! moved {
-    ($late:path; $(fn $name:ident($($arg:ident: $kind:ty),*) -> $result:ty;)+) => {$(
+    ($late:path; $(fn $name:ident($($arg:ident: $kind:ty),* $(,)?) -> $result:ty;)+) => {$(
         fn $name(&self, $($arg: $kind,)* timeout: Duration) -> Answer<$result> {
             self.moved($late, self.local.$name($($arg,)* timeout))
         }

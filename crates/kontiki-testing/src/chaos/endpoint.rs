@@ -72,7 +72,7 @@ impl Faulty {
 }
 
 macro_rules! forward {
-    ($(fn $method:ident($($argument:ident: $type:ty),*) $(-> $output:ty)?;)*) => {
+    ($(fn $method:ident($($argument:ident: $type:ty),* $(,)?) $(-> $output:ty)?;)*) => {
         $(fn $method(&self, $($argument: $type),*) $(-> $output)? {
             self.inner.$method($($argument),*)
         })*
