@@ -200,8 +200,20 @@ fn waiting_jobs_add_no_call_to_an_idle_worker() {
             Ok::<_, Error>(counts.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>())
         };
 
-        let mut costs = Vec::new();
         let mail = Queue::new(&client, "mail");
+        let idle = async || {
+            sleep(5 * SECOND).await;
+            let before = calls().await?;
+            sleep(100 * SECOND).await;
+            Ok::<_, Error>(calls().await? - before)
+        };
+        let patient = mail.clone().ttl(600 * SECOND);
+        let work = patient.work(4, async |_| Ok(WriteBatch::new()));
+        let with_worker = tokio::select! { biased; worked = work => panic!("{worked:?}"), cost = idle() => cost? };
+        let without = idle().await?;
+        assert!(with_worker < without + 64.0, "an empty queue costs {with_worker} - {without} calls");
+
+        let mut costs = Vec::new();
         for jobs in [500, 2500] {
             push_all(&client, (0..jobs).map(|_| (DAY, String::new()))).await?;
             // The first worker files the jobs.

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::context::Context;
 use super::stored::{Keys, LANES, Place, Stored, appended, foreign, lane_of, number_of};
-use super::{io, run};
+use super::{clock, io, run};
 use crate::calls::retry_transient;
 use crate::mirror::{Rows, next_update};
 
@@ -110,8 +110,10 @@ async fn claim_all(context: &Context<'_>, free: Vec<Bytes>, waits_since: Option<
 /// and the jobs that fall due meanwhile need not lose their places. The history before `since` is
 /// not used, because it may be that of an import.
 async fn last_move_ms(context: &Context<'_>, since: Version) -> Result<u64, Error> {
-    let mut last = since.max(Version::from_ms(context.clock.now_ms().saturating_sub(LOOK_BACK_MS)));
-    let deletes = WatchOptions::prefix(context.keys.below("delayed/")).keys_only().without_puts();
+    let delayed = context.keys.below("delayed/");
+    let now = clock::read(context.client, &delayed).await?;
+    let mut last = since.max(Version::from_ms(now.ms().saturating_sub(LOOK_BACK_MS)));
+    let deletes = WatchOptions::prefix(delayed).keys_only().without_puts();
     let began = Instant::now();
     let mut deletes = context.client.watch(deletes.after_version(last));
     loop {

@@ -23,7 +23,7 @@ use crate::calls::{RETRY_AFTER, retry_transient};
 /// The rows that a step reads of each kind.
 const ROWS: usize = 128;
 /// An idle lane is looked at this often, in case a clock has jumped or drifted. Each lane adds a second more than the one before.
-const SLEEP_MAX: Duration = Duration::from_secs(60);
+const SLEEP_MAX: Duration = Duration::from_secs(600);
 /// The pause after a step has lost against another write.
 const CONFLICT_PAUSE: Duration = Duration::from_millis(10);
 

@@ -14,7 +14,7 @@ use super::{clock, io, run};
 /// The rows of one page. A worker reads one for each of its reports.
 const PAGE_ROWS: usize = 256;
 
-/// Keeps the worker's clock up to date, and sweeps while the worker serves the first lane. A failure only postpones both.
+/// Keeps the worker's clock up to date while the queue has jobs, and sweeps while the worker serves the first lane. A failure only postpones both.
 pub(super) async fn run(context: &Context<'_>) -> Result<(), Error> {
     // Workers begin in different lanes, so that frequent deploys leave none unswept.
     let mut from = context.keys.in_lane(crc32fast::hash(context.id.as_bytes()) as usize % LANES, LINES, &[]);
@@ -32,12 +32,18 @@ pub(super) async fn run(context: &Context<'_>) -> Result<(), Error> {
 async fn sweep(context: &Context<'_>, from: Bytes) -> Result<Bytes, Error> {
     let Context { client, keys, .. } = context;
     let jobs = keys.below("jobs/");
+    let sweeps = context.serves(0);
+    let page = ScanOptions::range(from.clone(), key::prefix_end(&jobs));
+    let (rows, is_cut) = io::first_rows(client, page, if sweeps { PAGE_ROWS } else { 1 }).await?;
+    if rows.is_empty() {
+        return Ok(jobs);
+    }
+
     context.clock.observe(clock::read(client, &jobs).await?);
-    if !context.serves(0) {
+    if !sweeps {
         return Ok(from);
     }
 
-    let (rows, is_cut) = io::first_rows(client, ScanOptions::range(from, key::prefix_end(&jobs)), PAGE_ROWS).await?;
     let mut next = jobs.clone();
     for row in &rows {
         match (keys.slot(&row.key), keys.lane_at(&row.key)) {
