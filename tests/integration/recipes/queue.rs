@@ -7,9 +7,9 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use futures::future::try_join;
+use futures::future::{join, try_join};
 use kontiki::testing::{Cluster, Machine};
-use kontiki::{Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, Row, WriteBatch};
+use kontiki::{Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, Row, ScanOptions, Version, WriteBatch};
 use kontiki_recipes::{Lock, Queue};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -194,7 +194,7 @@ fn a_backlog_longer_than_a_page_runs_in_turn() {
 }
 
 #[test]
-fn wrong_settings_sizes_and_rows_are_refused() {
+fn wrong_settings_and_sizes_are_refused() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let mail = Queue::new(&client, "mail");
@@ -207,8 +207,80 @@ fn wrong_settings_sizes_and_rows_are_refused() {
         assert_invalid(mail.push([0; 1025], "").await, "order key is 1025, the limit is 1024");
         assert_invalid(mail.push("", vec![0; 1 << 20]).await, "body is 1048576, the limit is 1044480");
         assert_invalid(Queue::new(&client, "").push("", "").await, "is empty");
-        client.put("mail/.queue/jobs/07/by-hand", "text").await?;
-        assert_invalid(mail.work(1, run).await, "`mail/.queue/jobs/07/by-hand` is not a job");
+        Ok(())
+    });
+}
+
+#[test]
+fn rows_that_are_no_jobs_become_dead_letters_and_hold_back_nothing() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        let mut batch = WriteBatch::new();
+        for key in ["delayed/x", "jobs/29-busy/x", "jobs/29-wake/x", "jobs/29-key/\0\x01kx", "jobs/29/x"] {
+            batch = batch.put(format!("mail/.queue/{key}"), "text");
+        }
+        // The second job's order key belongs to another lane.
+        for value in ["text", "\x01\0\0\0\0\0\x04anna\0\0text"] {
+            batch = batch.append("mail/.queue/jobs/29/", value);
+        }
+        client.write(batch.and(mail.pushing("k", "")?)).await?;
+        assert_eq!(mail.stats().await?.due, 1);
+
+        let work = mail.work(1, async |_| Ok(WriteBatch::new().append("sent/", "")));
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, JOBS, 0) => done? };
+        let dead = mail.dead_letters(9).await?;
+        assert_eq!((rows(&client, "sent/").await?.len(), dead.len()), (1, 7), "{dead:?}");
+        for letter in dead {
+            assert!(letter.job.body.ends_with(b"text") && letter.error.contains("is not a job"), "{letter:?}");
+            assert!(!mail.retry("", letter.job.number).await? && mail.cancel("", letter.job.number).await?);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_refused_push_does_not_fail_those_beside_it() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        // For 4 s, this split refuses the appends for "k". The lane of "anna" is a later one.
+        let soon = Version::from_ms(client.put("now", "").await?.ms() + 4000);
+        client.split_at(WriteBatch::appended("mail/.queue/jobs/29/", soon, 0)).await?;
+        client.refresh_map().await?;
+
+        let (refused, pushed) = join(mail.push("k", ""), mail.push("anna", "")).await;
+        assert_invalid(refused, "a partition begins at");
+        assert!(mail.cancel("anna", pushed?).await?);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_push_in_a_transaction_is_checked_as_an_outside_write_and_its_neighbour_is_not() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        let pushes = Notify::new();
+        let mistaken = client.transact(async |tx| {
+            tx.scan(ScanOptions::prefix("mail/.queue/jobs/29/")).await?;
+            pushes.notify_one();
+            mail.push("k", "").await?;
+            tx.put("pushed", "");
+            Ok(())
+        });
+        let beside = async {
+            for _ in 0..2 {
+                pushes.notified().await;
+                mail.push("anna", "").await?;
+            }
+            Ok::<_, Error>(())
+        };
+
+        let (beside, mistaken) = join(beside, mistaken).await;
+        beside?;
+        assert_invalid(mistaken, "outside of the transaction");
+        assert_eq!(rows(&client, JOBS).await?.len(), 3);
         Ok(())
     });
 }
@@ -240,6 +312,36 @@ fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
         };
         assert_eq!(mail.dead_letters(10).await?[0].job.body, "poison");
         Ok(held.release().await?)
+    });
+}
+
+#[test]
+fn a_failure_that_a_full_namespace_refuses_is_recorded_when_there_is_room() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?.create_namespace("full", QuotaChange::default()).await?;
+        let limit = async |bytes| {
+            let quotas = QuotaChange::default().bytes(bytes);
+            client.change_namespace(NamespaceChange::SetQuotas { name: "full".into(), quotas }).await
+        };
+        // With such keys, a dead letter adds more than a full namespace allows a job.
+        let queue = Queue::new(&client, "q".repeat(1024)).attempts(1);
+        queue.push([b'k'; 1024], "").await?;
+
+        let work = queue.work(1, async |_| {
+            limit(1).await?;
+            sleep(3 * SECOND).await;
+            Err("e".repeat(1000).into())
+        });
+        let make_room = async {
+            sleep(7 * SECOND).await;
+            assert_eq!(queue.dead_letters(1).await?, []);
+            limit(1 << 30).await?;
+            sleep(4 * SECOND).await;
+            queue.dead_letters(1).await
+        };
+        let dead = tokio::select! { biased; ended = work => panic!("{ended:?}"), dead = make_room => dead? };
+        assert_eq!(dead[0].error, "e".repeat(1000));
+        Ok(())
     });
 }
 

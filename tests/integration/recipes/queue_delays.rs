@@ -3,12 +3,13 @@
 use std::cell::RefCell;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::future::try_join;
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, Error, ErrorKind, NamespaceChange, QuotaChange, ReadLevel, ScanOptions, WriteBatch};
 use kontiki_recipes::{JobState, Queue};
 use tokio::time::{sleep, timeout};
 
-use super::{SECOND, assert_invalid, rows, text, until_rows};
+use super::{SECOND, TTL, assert_invalid, rows, text, until_rows};
 
 const DELAYED: &str = "mail/.queue/delayed/";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -55,8 +56,6 @@ fn a_delayed_job_joins_its_order_key_when_it_is_due() {
 
         assert_invalid(mail.push_after(367 * DAY, "key", "").await, "the limit is 366 days");
         assert_invalid(mail.push_after(Duration::MAX, "key", "").await, "the limit is 366 days");
-        client.put("mail/.queue/delayed/by-hand", "").await?;
-        assert_invalid(mail.work(1, async |_| Ok(WriteBatch::new())).await, "`mail/.queue/delayed/by-hand` is not a job");
         Ok(())
     });
 }
@@ -136,6 +135,30 @@ fn an_overdue_job_of_the_previous_format_keeps_its_place() {
 }
 
 #[test]
+fn a_job_that_falls_due_after_an_old_worker_was_killed_keeps_its_place() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        let lease = client.new_lease("mail/.queue/crew/", TTL);
+        let join = WriteBatch::new().put_with(&lease, "mail/.queue/crew/worker/old", "1");
+        client.write([0, 1].into_iter().fold(join, |batch, job| pushing(batch, SECOND, job))).await?;
+
+        let old_worker = async {
+            // It is so far behind that it moves only the first of two overdue jobs.
+            sleep(4 * SECOND).await;
+            let first = rows(&client, "mail/.queue/delayed/00000001000/waiting/").await?.remove(0);
+            client.write(pushing(mail.pushing("key", "0")?.delete(first.key), SECOND, 2)).await?;
+            sleep(2 * SECOND).await;
+            mail.push("key", "3").await?;
+            sleep(SECOND).await;
+            Ok(lease.end().await?)
+        };
+        assert_eq!(try_join(work_until(&client, 4), old_worker).await?.0, ["0", "1", "2", "3"]);
+        Ok(())
+    });
+}
+
+#[test]
 fn a_job_does_not_wait_for_delayed_jobs_that_were_pushed_after_it() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
@@ -177,8 +200,20 @@ fn waiting_jobs_add_no_call_to_an_idle_worker() {
             Ok::<_, Error>(counts.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>())
         };
 
-        let mut costs = Vec::new();
         let mail = Queue::new(&client, "mail");
+        let idle = async || {
+            sleep(5 * SECOND).await;
+            let before = calls().await?;
+            sleep(100 * SECOND).await;
+            Ok::<_, Error>(calls().await? - before)
+        };
+        let patient = mail.clone().ttl(600 * SECOND);
+        let work = patient.work(4, async |_| Ok(WriteBatch::new()));
+        let with_worker = tokio::select! { biased; worked = work => panic!("{worked:?}"), cost = idle() => cost? };
+        let without = idle().await?;
+        assert!(with_worker < without + 64.0, "an empty queue costs {with_worker} - {without} calls");
+
+        let mut costs = Vec::new();
         for jobs in [500, 2500] {
             push_all(&client, (0..jobs).map(|_| (DAY, String::new()))).await?;
             // The first worker files the jobs.
