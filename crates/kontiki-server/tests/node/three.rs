@@ -7,6 +7,7 @@ use futures::future::{join_all, try_join_all};
 use kontiki_proto::v1;
 use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_server::{LogRetention, Node, NodeBuilder, RaftOptions, SnapshotOptions};
+use kontiki_tls::Secret;
 use kontiki_types::command::Route;
 use kontiki_types::read::ReadData;
 use kontiki_types::{Bytes, ErrorKind, NamespaceId, NodeId, PartitionId, Read, ReadLevel, Token, Version, key};
@@ -236,6 +237,25 @@ async fn a_wiped_node_is_a_new_one_and_what_comes_back_as_the_old_one_is_kept_ou
 
     nodes[0].client().put("the others", "go on").await.expect("put");
     stop(nodes.into_iter().chain([new, old])).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_another_secret_is_named_as_the_obstacle() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = three_options(root.path());
+    let with_own_secret = |at: usize| options[at].clone().secret(Secret::generate().expect("a secret")).start();
+    let (first, second) = tokio::try_join!(with_own_secret(0), with_own_secret(1)).expect("each alone is fine");
+    let says = async |words: &str| {
+        let error = first.ready(Duration::ZERO).await.expect_err("there is no cluster");
+        error.message().contains(words)
+    };
+
+    let denial = format!("{} runs with other credentials", second.addr());
+    eventually("the member is named", async || says(&denial).await).await;
+
+    second.stop().await;
+    eventually("the member is missed", async || says("with the same members and name").await).await;
+    first.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

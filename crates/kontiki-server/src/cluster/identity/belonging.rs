@@ -23,7 +23,7 @@ mod tests;
 use kontiki_types::address::canonical;
 use kontiki_types::{ClusterId, NodeId, StoreId};
 
-pub(crate) use self::answer::{Answer, Stage, ask, ask_all};
+pub(crate) use self::answer::{Answer, Stage, ask, ask_all, try_ask};
 use crate::directory::cluster_ids::{began_alone, may_be_same};
 use crate::state::SNAPSHOT_RECIPES;
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kontiki_client::{ClientOptions, NodeStatus};
-use kontiki_types::{ClusterId, Level, NodeId, PartitionMap};
+use kontiki_types::{CallError, ClusterId, Level, NodeId, PartitionMap};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -52,8 +52,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The pause before retrying to store the cluster's id.
 const STORE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The member that was asked, and its response.
-type MemberReport = (NodeId, Answer, NodeStatus, PartitionMap);
+/// The member that was asked, and its response or the reason why there is none.
+type MemberReport = (NodeId, Result<(Answer, NodeStatus, PartitionMap), CallError>);
 
 /// What the options say about the circumstances in which a cluster may be created.
 pub(crate) struct Terms {
@@ -89,7 +89,15 @@ pub(crate) async fn is_to_begin(
     let (report_sender, mut report_receiver) = mpsc::channel(others.len().max(1));
     let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(&this.network, other, &report_sender)).collect();
     let first_voter = voters.iter().min().copied();
-    let mut founding = Founding { this, dir, first_voter, answers: Vec::new(), peers: BTreeMap::new(), keeps_derived_id: false };
+    let mut founding = Founding {
+        this,
+        dir,
+        first_voter,
+        answers: Vec::new(),
+        peers: BTreeMap::new(),
+        denials: BTreeMap::new(),
+        keeps_derived_id: false,
+    };
     let mut map = this.map.subscribe();
     let listens_until = Instant::now() + terms.listens_for;
     let mut warn_at = Instant::now() + WARN_AFTER;
@@ -156,12 +164,20 @@ struct Founding<'a> {
     answers: Vec<Answer>,
     /// The members that have responded with this node's list.
     peers: BTreeMap<NodeId, NodeStatus>,
+    /// The members that run, but whose credentials do not match this node's, with the reason.
+    denials: BTreeMap<NodeId, String>,
     /// Whether the first voter has started the cluster under the id derived from the options, instead of a unique one.
     keeps_derived_id: bool,
 }
 
 impl Founding<'_> {
-    async fn hear(&mut self, (asked, answer, status, map): MemberReport) {
+    async fn hear(&mut self, (asked, response): MemberReport) {
+        self.denials.remove(&asked);
+        if let Err(CallError::Denied(denied)) = &response {
+            self.denials.insert(asked, denied.message.clone());
+        }
+        let Ok((answer, status, map)) = response else { return };
+
         let this = self.this;
         let stage = answer.stage;
         self.answers.retain(|earlier| earlier.addr != answer.addr);
@@ -193,6 +209,13 @@ impl Founding<'_> {
         }
         if let Some(old) = self.peers.values().find(|status| status.known_level < Level::OLDEST) {
             return Some(format!("no cluster is created: {}", floor::too_old(old)));
+        }
+
+        if let Some((addr, why)) = others.iter().find_map(|(id, addr)| Some((addr, self.denials.get(id)?))) {
+            return Some(format!(
+                "a cluster is created only once all its members answer; {addr} runs with other credentials than this node, \
+                 so give all members the same secret or authority ({why})"
+            ));
         }
 
         let missing: Vec<_> =
@@ -234,17 +257,23 @@ impl Founding<'_> {
     }
 }
 
-/// Polls one member, and sends its responses to `report_sender`.
+/// Polls one member, and sends its responses to `report_sender`. Of the failures, it sends only
+/// those that begin or end a series of denials.
 async fn ask(network: &Network, (id, addr): &(NodeId, String), report_sender: &mpsc::Sender<MemberReport>) -> Infallible {
     // The member may start at any moment, so no request may be delayed by the circuit breaker.
     let options = ClientOptions { breaker_failures: u32::MAX, ..ClientOptions::default() };
     let member = remote(&network.dial, addr, None, &options).ok();
+    let mut was_denied = false;
     loop {
-        if let Some(member) = &member
-            && let Some((status, map)) = belonging::ask(member, REQUEST_TIMEOUT).await
-        {
-            // The receiver outlives this future.
-            let _ = report_sender.send((*id, Answer::new(addr, &status, &map), status, map)).await;
+        if let Some(member) = &member {
+            let response = belonging::try_ask(member, REQUEST_TIMEOUT).await;
+            let is_denied = matches!(response, Err(CallError::Denied(_)));
+            if response.is_ok() || is_denied != was_denied {
+                let response = response.map(|(status, map)| (Answer::new(addr, &status, &map), status, map));
+                // The receiver outlives this future.
+                let _ = report_sender.send((*id, response)).await;
+            }
+            was_denied = is_denied;
         }
         sleep(RETRY_AFTER).await;
     }

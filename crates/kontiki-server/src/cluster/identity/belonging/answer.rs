@@ -114,12 +114,17 @@ impl Answer {
 
 /// Returns a node's status and its map, which are of the same cluster. `None` means that the node is silent.
 pub(crate) async fn ask(node: &Remote, timeout: Duration) -> Option<(NodeStatus, PartitionMap)> {
-    let status = node.status(timeout).await.ok()?;
+    try_ask(node, timeout).await.ok()
+}
+
+/// Like [`ask`], but says why there is no answer.
+pub(crate) async fn try_ask(node: &Remote, timeout: Duration) -> Result<(NodeStatus, PartitionMap), CallError> {
+    let status = node.status(timeout).await?;
     match node.clone().in_cluster(status.cluster).map(timeout).await {
-        Ok(map) => Some((status, map)),
+        Ok(map) => Ok((status, map)),
         // A node that is rejected, or not verified yet, withholds its map. It still proves that a cluster exists.
-        Err(CallError::Retry(_)) if has_had_map(&status) => Some((status, PartitionMap::default())),
-        Err(_) => None,
+        Err(CallError::Retry(_)) if has_had_map(&status) => Ok((status, PartitionMap::default())),
+        Err(error) => Err(error),
     }
 }
 
