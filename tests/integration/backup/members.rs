@@ -60,6 +60,8 @@ async fn members_that_wait_to_create_a_cluster_join_the_restored_one() {
     cluster.node(2).start();
     cluster.node(3).start();
     assert_eq!(serves_redundantly(&mut cluster).await, [2, 1, 3]);
+    let log = cluster.node(2).log_text();
+    assert!(!log.contains("the other members use the former address"), "it had none: {log}");
 
     // The nodes' original command-line options still work for a restart. They also work for a node that has lost its disk and
     // whose configured id now belongs to another node.

@@ -68,7 +68,7 @@ async fn certificates_of_openssl_are_judged_replaced_and_revoked() {
     until("all serve", async || shell(&cluster, "as root status").await.code == Some(0)).await;
 
     for (script, words) in [
-        ("kontiki get k", "takes no caller without a key"),
+        ("kontiki get k", "give the client the cluster's secret, a certificate or a token"),
         ("kontiki --tls-ca ca.crt get k", "takes no caller without a key"),
         ("kontiki --tls-ca other.crt get k", "is signed by `ca`, which is not trusted"),
         ("as root_foreign put k v", "the caller's certificate is signed by `ca`, which is not trusted"),

@@ -177,7 +177,7 @@ impl Router {
                 ticket
             }
             Err(_) => Err(CallError::unavailable(format!(
-                "all requests that one session may have open at {} are waiting",
+                "the session at {} is still being opened, or has too many writes in flight",
                 target.partition
             ))),
         }

@@ -193,7 +193,9 @@ impl Policy {
     pub fn identify(&self, caller: &Caller, facts: &impl Facts) -> Result<Subject<'_>, Denied> {
         let found = match caller {
             Caller::Anonymous => {
-                Err("this cluster takes no caller without a key: give the client a token (kontiki user add NAME)".to_owned())
+                Err("this cluster takes no caller without a key: give the client the cluster's secret, a certificate \
+                     or a token (kontiki user add NAME)"
+                    .to_owned())
             }
             Caller::Key(key) => match self.keys.get(key) {
                 Some((_, UserKey { expires_ms: Some(end), .. })) if *end <= facts.now_ms() => Err(format!(

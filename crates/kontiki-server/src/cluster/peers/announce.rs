@@ -55,7 +55,7 @@ async fn announce(own: &OwnIdentity, map_copy: &MapCopy, network: &Network, know
     let Some(store) = store else { return Ok(()) };
     let cluster_name = own.identity().cluster_name.clone();
     let join = Join { addr: addr.clone(), store, zone, cluster_name, former: None, level: own.level.known() };
-    let mut last = "there is no other member".to_owned();
+    let mut last = None;
     for other in known.nodes.iter().filter(|other| other.id != id && other.state.is_member()) {
         let Ok(member) = network.member_at(&other.addr) else { continue };
 
@@ -76,10 +76,12 @@ async fn announce(own: &OwnIdentity, map_copy: &MapCopy, network: &Network, know
             Err(CallError::Reject(reject)) => {
                 return Err(format!("the other members do not accept {addr} as the address of {id}: {reject}"));
             }
-            Err(error) => last = error.to_string(),
+            Err(error) => last = Some(error),
         }
     }
 
+    // A node that is alone, as after a restore, records its address itself.
+    let last = last.ok_or_else(|| format!("{id} has yet to record its new address, {addr}"))?;
     Err(format!(
         "the other members use the former address of {id}, and could not be notified that it is at {addr} now: {last}; \
          if they have moved too, start this node with `members` or `join` and their present addresses"
