@@ -70,7 +70,7 @@ mod three_nodes {
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), kontiki::Error> {
         let (first, _second, _third) = tokio::try_join!(start(0), super::other_member(1), super::other_member(2))?;
-        first.ready(std::time::Duration::from_secs(30)).await?;
+        assert!(first.status().ready, "the example returns a node that serves");
         Ok(())
     }
 }
