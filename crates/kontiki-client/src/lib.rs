@@ -53,6 +53,7 @@ mod client;
 mod dial;
 mod endpoint;
 mod options;
+mod places;
 mod remote;
 mod router;
 

@@ -20,7 +20,6 @@ mod namespace;
 mod observe;
 mod partitioning;
 mod pipeline;
-mod separate_reads;
 mod silence;
 mod unusable;
 mod watch;
@@ -45,7 +44,7 @@ use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::v1::{ScanRequest, ScanResponse};
 use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, ROWS_BYTES_METADATA, error};
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
-use kontiki_types::{CallError, ClusterId, NodeId, Reject, address};
+use kontiki_types::{CallError, ClusterId, NodeId, PartitionId, Reject, address};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
@@ -57,7 +56,6 @@ use tower::service_fn;
 use self::breaker::{Breaker, Outcome};
 use self::large_reads::LargeReads;
 use self::pipeline::{CallContext, CallStream, Pipeline, SMALL_BYTES_MAX, Submitted, partition_of};
-use self::separate_reads::SeparateReads;
 use self::silence::Silence;
 pub(crate) use self::unusable::Unusable;
 use self::wrong_server::Greeting;
@@ -70,10 +68,16 @@ use crate::dial::{Dial, secured};
 use crate::endpoint::Contact;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 use crate::options::ClientOptions;
+use crate::places::{Place, Places};
 
 /// How long after the caller's deadline gRPC's own timeout fires. The slack lets this client's timeout fire first, because this
 /// client's error names the cause.
 const GRPC_TIMEOUT_SLACK: Duration = Duration::from_millis(100);
+
+/// The number of a partition's reads that are in flight as separate gRPC calls. So many large
+/// responses fill the connection's flow-control window. HTTP/2 interleaves them, so if a burst were
+/// sent at once, all its reads would finish late, and most would time out.
+const SEPARATE_READS_MAX: usize = 128;
 
 /// The id of the cluster that a client is connected to. It arrives with the first partition map and is sent with every later
 /// call. If a node of another cluster, such as a restored one, takes over the address, that node rejects the call.
@@ -131,7 +135,7 @@ struct Node {
     /// Large requests have a stream of their own, so that they do not delay the small ones.
     bulk_pipeline: Pipeline,
     large_reads: LargeReads,
-    separate_reads: SeparateReads,
+    separate_reads: Places,
     watches: Mutex<Weak<watch::WatchStream>>,
     breaker: Mutex<Breaker>,
     last: LastCall,
@@ -195,7 +199,7 @@ impl Node {
             pipeline: Pipeline::default(),
             bulk_pipeline: Pipeline::default(),
             large_reads: LargeReads::default(),
-            separate_reads: SeparateReads::default(),
+            separate_reads: Places::new(SEPARATE_READS_MAX),
             watches: Mutex::default(),
             breaker: Mutex::new(breaker),
             last: LastCall::default(),
@@ -320,7 +324,7 @@ impl Remote {
     async fn ask(&self, mut question: Question, timeout: Duration, applies: bool) -> Result<Answered, CallError> {
         // Pinned here, so that the enclosing future stores this future only once.
         let call = pin!(async {
-            let until = self.deadline.unwrap_or_else(|| Instant::now() + timeout);
+            let until = self.deadline_for(timeout);
             let mut place = None;
             loop {
                 // A call that asks for an explanation (timing reports) must be unary. The explanation arrives in gRPC metadata,
@@ -340,12 +344,27 @@ impl Remote {
                 if applies || place.is_some() {
                     break;
                 }
-                place = Some(Box::pin(self.node.separate_reads.take(partition_of(&question))).await);
+                place = Box::pin(self.node.separate_reads.take(partition_of(&question), until)).await;
+                if place.is_none() {
+                    return Err(Status::deadline_exceeded("the earlier reads have not been answered yet"));
+                }
             }
             // Boxed, to keep the futures of the many calls that use the stream small.
-            Box::pin(self.ask_unary(question, timeout.min(until.saturating_duration_since(Instant::now())))).await
+            Box::pin(self.ask_unary(question, time_left(timeout, until))).await
         });
         self.call(timeout, applies, call).await
+    }
+
+    /// Returns the time by which a call that begins now must end.
+    fn deadline_for(&self, timeout: Duration) -> Instant {
+        self.deadline.unwrap_or_else(|| Instant::now() + timeout)
+    }
+
+    /// Waits for a place among the reads that are separate gRPC calls.
+    async fn take_place(&self, partition: PartitionId, until: Instant) -> Result<Place, CallError> {
+        let Node { addr, separate_reads, .. } = self.node.as_ref();
+        let too_late = || CallError::unavailable(format!("{addr} has not answered the earlier reads of {partition} yet"));
+        separate_reads.take(partition, until).await.ok_or_else(too_late)
     }
 
     /// Returns the shared stream for a request of this size, if it is open. Otherwise starts opening it, but only if the cluster id
@@ -456,6 +475,11 @@ impl Remote {
         }
         format!("{addr} did not answer within {timeout:?}")
     }
+}
+
+/// Shortens a timeout that would run past `until`.
+fn time_left(timeout: Duration, until: Instant) -> Duration {
+    timeout.min(until.saturating_duration_since(Instant::now()))
 }
 
 /// Extracts `host:port` from an address, which may be written as a URL.

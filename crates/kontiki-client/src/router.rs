@@ -10,6 +10,7 @@
 //! The router works with internal keys and `CallError`s. The client converts both for the application.
 
 mod access;
+mod burst;
 mod call;
 mod check;
 mod choose;
@@ -74,6 +75,7 @@ use self::turns::BusyKeys;
 use crate::dial::activity::unless_stalled;
 use crate::endpoint::{Answer, Endpoint};
 use crate::options::ClientOptions;
+use crate::places::Places;
 
 /// The number of consecutive redirects (a leader hint or a new partition map) that are followed immediately. After that, the
 /// router backs off as after a failure, because two nodes may point at each other.
@@ -96,6 +98,8 @@ pub(crate) struct Router {
     pub(crate) sessions: Sessions,
     pub(crate) new_watches: Arc<NewWatches>,
     nearest: Nearest,
+    /// The places of the reads that have found the client crowded.
+    burst: Places,
     busy: Arc<BusyKeys>,
     searches: Searches,
     elections: Elections,
@@ -189,6 +193,7 @@ impl Router {
             sessions: Sessions::default(),
             new_watches: Arc::default(),
             nearest: Nearest::default(),
+            burst: Places::new(burst::READS_AT_ONCE),
             busy: Arc::default(),
             searches: Searches::default(),
             elections: Elections::default(),

@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status};
 
 use super::large_reads::is_too_large_for_stream;
 use super::silence::Silence;
-use super::{Node, Remote, observe};
+use super::{Node, Remote, observe, time_left};
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 use crate::endpoint::delivery::Delivery;
 use crate::endpoint::request::{NodeRequest, NodeResponse};
@@ -123,7 +123,7 @@ impl Endpoint for Remote {
         let this = self.clone();
         Box::pin(async move {
             let question = || convert::scan_request(route, &level, &scan).map(Box::new).map(Question::Scan);
-            match this.ask_for_rows(route.partition, question, timeout).await? {
+            match this.ask_for_rows(route.partition, &question, timeout).await? {
                 Answered::Scan(page) => convert::reply_of_scan(*page),
                 _ => Err(wrong_response_type(false)),
             }
@@ -135,7 +135,7 @@ impl Endpoint for Remote {
         Box::pin(async move {
             let answered = match read {
                 Read::Get { keys } => {
-                    this.ask_for_rows(route.partition, || this.get_question(route, &level, &keys), timeout).await?
+                    this.ask_for_rows(route.partition, &|| this.get_question(route, &level, &keys), timeout).await?
                 }
                 Read::Clock => {
                     this.ask(Question::Clock(convert::clock_request(route, &level, Version::ZERO)), timeout, false).await?
@@ -143,7 +143,7 @@ impl Endpoint for Remote {
                 // A page is large, so it is fetched with a separate gRPC call. That call is boxed, to keep the futures of gets small.
                 Read::Scan(scan) => {
                     let message = convert::scan_request(route, &level, &scan)?;
-                    return convert::reply_of_scan(Box::pin(this.scan_page(message, timeout)).await?);
+                    return convert::reply_of_scan(Box::pin(this.scan_page(route.partition, message, timeout)).await?);
                 }
                 Read::Changes(changes) => {
                     let ReadLevel::Snapshot(at) = level else {
@@ -184,7 +184,7 @@ impl Endpoint for Remote {
                 Read::Get { keys } => {
                     let request = || convert::batch_get_request(route, &level, &keys);
                     let question = || Ok(Question::BatchGet(v1::BatchGetRequest { turn: turn(), ..request()? }));
-                    let Answered::BatchGet(mut response) = this.ask_for_rows(route.partition, question, timeout).await? else {
+                    let Answered::BatchGet(mut response) = this.ask_for_rows(route.partition, &question, timeout).await? else {
                         return Err(wrong_response_type(false));
                     };
                     let held = std::mem::take(&mut response.turns);
@@ -192,7 +192,7 @@ impl Endpoint for Remote {
                 }
                 Read::Scan(scan) => {
                     let message = v1::ScanRequest { turn: turn(), ..convert::scan_request(route, &level, &scan)? };
-                    let page = Box::pin(this.scan_page(message, timeout)).await?;
+                    let page = Box::pin(this.scan_page(route.partition, message, timeout)).await?;
                     let held = if page.has_turn { vec![0] } else { Vec::new() };
                     Ok((convert::reply_of_scan(page)?, held))
                 }
@@ -449,8 +449,18 @@ impl Endpoint for Remote {
 }
 
 impl Remote {
-    async fn scan_page(&self, message: v1::ScanRequest, timeout: Duration) -> Result<v1::ScanResponse, CallError> {
-        self.call(timeout, false, self.ask_for_page(message, timeout)).await
+    async fn scan_page(
+        &self,
+        partition: PartitionId,
+        message: v1::ScanRequest,
+        timeout: Duration,
+    ) -> Result<v1::ScanResponse, CallError> {
+        let until = self.deadline_for(timeout);
+        let _place = self.take_place(partition, until).await?;
+
+        // Boxed, to keep the futures of the reads that wait for a place small.
+        let timeout = time_left(timeout, until);
+        Box::pin(self.call(timeout, false, self.ask_for_page(message, timeout))).await
     }
 
     /// Builds a get, or a batch get if there are several keys.

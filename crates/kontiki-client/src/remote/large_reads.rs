@@ -10,9 +10,10 @@ use std::time::Duration;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_types::{CallError, PartitionId, Reject};
+use tokio::time::Instant;
 
-use super::Remote;
 use super::pipeline::SMALL_BYTES_MAX;
+use super::{Remote, time_left};
 
 /// After a large response, gets avoid the stream until this many in a row had small ones. So however large and small values are
 /// mixed, few gets are sent twice.
@@ -50,34 +51,52 @@ impl Remote {
     pub(super) async fn ask_for_rows(
         &self,
         partition: PartitionId,
-        question: impl Fn() -> Result<Question, Reject>,
+        question: &impl Fn() -> Result<Question, Reject>,
         timeout: Duration,
     ) -> Result<Answered, CallError> {
-        let large_reads = &self.node.large_reads;
-        let mut is_large = false;
-        let _place = loop {
-            if !large_reads.expects_one() {
-                match self.ask(question()?, timeout, false).await {
-                    Err(error) if is_too_large_for_stream(&error) => large_reads.note_large(),
-                    answered => return answered,
-                }
-                is_large = true;
+        let until = self.deadline_for(timeout);
+        let tries_stream = !self.node.large_reads.expects_one();
+        if tries_stream {
+            match self.ask(question()?, timeout, false).await {
+                Err(error) if is_too_large_for_stream(&error) => self.node.large_reads.note_large(),
+                answered => return answered,
             }
-
-            // The gets ahead of this one may show that the responses are small again.
-            let place = Box::pin(self.node.separate_reads.take(partition)).await;
-            if is_large || large_reads.expects_one() {
-                break place;
-            }
-        };
+        }
 
         // Boxed, to keep the futures of the many gets that use the stream small.
+        Box::pin(self.ask_for_large_rows(partition, question, (timeout, until), tries_stream)).await
+    }
+
+    /// Sends a read as a separate gRPC call. `is_large` says that the stream has refused it.
+    async fn ask_for_large_rows(
+        &self,
+        partition: PartitionId,
+        question: &impl Fn() -> Result<Question, Reject>,
+        (timeout, until): (Duration, Instant),
+        is_large: bool,
+    ) -> Result<Answered, CallError> {
+        let large_reads = &self.node.large_reads;
+        let mut place = self.take_place(partition, until).await?;
+
+        // The gets ahead of this one may have shown that the responses are small again.
+        if !is_large && !large_reads.expects_one() {
+            drop(place);
+            match Box::pin(self.ask(question()?, time_left(timeout, until), false)).await {
+                Err(error) if is_too_large_for_stream(&error) => large_reads.note_large(),
+                answered => return answered,
+            }
+            place = self.take_place(partition, until).await?;
+        }
+
+        // Boxed, to keep the futures of the reads that wait for a place small.
+        let timeout = time_left(timeout, until);
         let answered = Box::pin(self.call(timeout, false, self.ask_unary(question()?, timeout))).await?;
         if answered.encoded_len() > SMALL_BYTES_MAX {
             large_reads.note_large();
         } else {
             large_reads.note_small();
         }
+        drop(place);
         Ok(answered)
     }
 }

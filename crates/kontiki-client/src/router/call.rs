@@ -53,6 +53,8 @@ pub(crate) struct Call {
     pub(super) skips_lagging: bool,
     /// Whether a cluster that has not reached the floor serves the call.
     pub(super) works_below_floor: bool,
+    /// Whether the call is past the point at which a read may have to wait in a burst.
+    pub(super) is_admitted: bool,
     /// Attempts made so far.
     pub(super) attempts: u32,
     pub(super) pauses: u32,
@@ -92,6 +94,7 @@ impl Call {
             turns: None,
             skips_lagging: false,
             works_below_floor: false,
+            is_admitted: false,
             attempts: 0,
             pauses: 0,
             redirects: 0,
@@ -197,7 +200,8 @@ impl Call {
 
     /// Creates a sub-call that inherits this call's deadline and `on_behalf`, with its own retry state.
     pub(crate) fn part(&self) -> Self {
-        Self::new(self.left()).on_behalf(self.on_behalf.clone())
+        let part = Self::new(self.left()).on_behalf(self.on_behalf.clone());
+        Self { is_admitted: self.is_admitted, ..part }
     }
 
     /// The time that is left.

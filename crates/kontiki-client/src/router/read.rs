@@ -231,11 +231,11 @@ impl Router {
         self.perform(&mut call, Aim::Leader, place, advance).await
     }
 
-    async fn read(
+    pub(super) async fn read(
         &self,
         mut level: &ReadLevel,
         call: &mut Call,
-        place: impl Fn(&PartitionMap) -> Location<Read>,
+        place: impl Fn(&PartitionMap) -> Location<Read> + Sync,
     ) -> Result<Served, Failure> {
         call.name("read");
 
@@ -244,6 +244,11 @@ impl Router {
         let mut has_tried_follower = false;
         loop {
             let (target, read) = self.target(call, aim, &place).await?;
+            if !std::mem::replace(&mut call.is_admitted, true) && target.is_crowded() {
+                let waiting = self.read_in_burst(target.partition, level, call, &place);
+                drop((target, read));
+                return waiting.await;
+            }
 
             // Only the leader grants the turn on a busy key.
             let needs_turn = call.turns.as_ref().is_some_and(|turns| turns.needs_leader(&read));

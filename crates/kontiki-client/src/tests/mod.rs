@@ -1,5 +1,6 @@
 //! Tests the client against `fake`, an in-memory cluster that implements the guarantees of real nodes.
 
+mod bursts;
 mod chaos;
 mod fake;
 mod gateway;
