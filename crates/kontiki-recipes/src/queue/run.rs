@@ -4,9 +4,10 @@
 //! Writes are therefore safe to retry, and only one of them can end the attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error as _;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,15 +20,17 @@ use tokio::time::timeout;
 
 use super::context::{Context, lease_lost};
 use super::io;
-use super::job::{Attempt, Job, JobError, RETURNED_TOO_LATE};
+use super::job::{Attempt, Job, JobError};
 use super::policy::{Handled, JobFailure};
-use super::stored::{NEVER, Place, Slot, Stored, lane_of};
+use super::stored::{Foreign, NEVER, Place, Slot, Stored, lane_of};
 use crate::calls::retry_transient;
 use crate::panics;
 
 /// A batch that cannot be written for this long fails its attempt, for example because one of its partitions stays down.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(60);
 const LOST: &str = "the worker crashed or lost its lease while it ran the job";
+const RETURNED_TOO_LATE: &str = "the job was completed by `complete_in`, and then returned a batch, which was not applied; \
+    pass such a batch to `tx.also`, and cancel this dead letter";
 
 /// A job whose row records an attempt by this worker.
 pub(super) struct Started<'a> {
@@ -51,7 +54,7 @@ pub(super) async fn run(
     let attempt = Arc::new(Attempt {
         namespace: context.client.namespace_id(),
         completion: context.guarded(stored.removal()),
-        is_in_transaction: AtomicBool::new(false),
+        commits: Arc::default(),
     });
     let job = Job { attempt: Some(Arc::clone(&attempt)), ..stored.job.clone() };
     let handled = AssertUnwindSafe(context.policy.in_time(async { handler(job).await })).catch_unwind().await;
@@ -59,7 +62,7 @@ pub(super) async fn run(
 
     // Such a completion needs only the lane's partition, so it cannot fall far behind the starts that take its slot.
     let _slot = (!result.as_ref().is_ok_and(|batch| *batch == WriteBatch::new())).then_some(slot);
-    settle(context, &stored, attempt.is_in_transaction.load(Relaxed), result).boxed().await?;
+    settle(context, &stored, attempt.commits.load(Relaxed) > 0, result).boxed().await?;
 
     let lane = lane_of(&stored.job.order_key);
     context.jobs[lane].lock().remove(&stored.job.order_key);
@@ -67,14 +70,11 @@ pub(super) async fn run(
     Ok(())
 }
 
-async fn settle(context: &Context<'_>, stored: &Stored, is_in_transaction: bool, result: Handled) -> Result<(), Error> {
-    if is_in_transaction && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none() {
+async fn settle(context: &Context<'_>, stored: &Stored, may_have_committed: bool, result: Handled) -> Result<(), Error> {
+    if may_have_committed && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none() {
         context.reporter.completed();
         if result.is_ok_and(|batch| !batch.is_empty()) {
-            // The batch can no longer be applied with the completion. This dead letter says so, and holds back nothing.
-            let letter = Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() };
-            let batch = WriteBatch::new().put(context.keys.dead_letter(stored.job.number), letter.dead_value());
-            record(context, batch, Some((&letter, true))).await?;
+            report_mistake(context, WriteBatch::new(), Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() }).await?;
         }
         return Ok(());
     }
@@ -121,14 +121,27 @@ async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobF
     record(context, batch, has_failed.then_some((&stored, is_dead))).await
 }
 
+/// Moves the row that an error names as undecodable to a dead letter. Returns any other error.
+pub(super) async fn set_aside(context: &Context<'_>, error: Error) -> Result<(), Error> {
+    let Some(Foreign(key)) = error.source().and_then(|source| source.downcast_ref()) else { return Err(error) };
+    let Some(row) = retry_transient(|| context.client.get(key.clone())).await? else { return Ok(()) };
+    let letter = Stored::undecodable(row, format!("{}; its value is the body of this dead letter", error.message()));
+    report_mistake(context, letter.removal(), letter).await
+}
+
+/// Writes a batch with a dead letter that has no failures. That holds back nothing, and is never retried.
+async fn report_mistake(context: &Context<'_>, batch: WriteBatch, mut letter: Stored) -> Result<(), Error> {
+    letter.job.failures = 0;
+    let batch = batch.put(context.keys.dead_letter(letter.job.number), letter.dead_value());
+    record(context, batch, Some((&letter, true))).await
+}
+
 /// Writes the end of an attempt, and reports the failed job and whether it is dead. A condition fails if the job was cancelled, or
-/// completed by a write whose response was lost. If the write is refused and the job's row stays, a step finds the attempt lost.
+/// completed by a write whose response was lost. In a full store, the write waits for room.
 async fn record(context: &Context<'_>, batch: WriteBatch, failed: Option<(&Stored, bool)>) -> Result<(), Error> {
-    match io::write(context.client, context.guarded(batch)).await {
+    let may_pass = |error: &Error| error.is_transient() || error.kind() == ErrorKind::QuotaExceeded;
+    match io::write_despite(context.client, context.guarded(batch), may_pass).await {
         Err(error) if error.kind() == ErrorKind::ConditionFailed => {}
-        Err(error) if error.kind() == ErrorKind::QuotaExceeded => {
-            tracing::warn!(%error, "a worker cannot record a job's failure")
-        }
         Err(error) if !error.is_transient() => return Err(error),
         _ => failed.into_iter().for_each(|(stored, is_dead)| context.reporter.failed(stored.job.number, &stored.error, is_dead)),
     }
@@ -149,7 +162,7 @@ pub(super) async fn check_others(context: &Context<'_>, running: Vec<Row>, busy:
     }
 
     for (worker, jobs) in &others {
-        // A row that names this worker was imported, or its failure was refused.
+        // A row that names this worker was imported.
         let is_lost = match &client.get_many([keys.member(worker), keys.stopped(worker)]).await?[..] {
             [Some(_), _] if worker != id => continue,
             rows => rows[1].is_none(),
