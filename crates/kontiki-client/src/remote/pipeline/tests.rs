@@ -155,6 +155,21 @@ async fn a_call_given_up_before_it_left_is_forgotten() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn cancelled_calls_do_not_pile_up_behind_a_waiting_one() {
+    let (call_stream, mut outgoing) = call_stream();
+    let mut kept = Vec::new();
+    for name in 0..100 {
+        let call = ask(&call_stream, name, BYTES);
+        kept.extend((name % 25 == 0).then_some(call));
+        let state = call_stream.state.lock();
+        assert!(state.waiting.len() <= 2 * kept.len());
+        assert_eq!(state.bytes, kept.len() * BYTES);
+    }
+    assert_eq!(sent(&mut outgoing), Some(vec![0, 25, 50, 75]));
+    assert_eq!(sent(&mut outgoing), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_end_of_a_stream_speaks_for_what_was_sent_and_the_rest_comes_back() {
     let stops = error::to_status(&CallError::unavailable("n1 is stopping"));
     for (end, in_doubt) in [(Status::unknown("connection reset"), true), (stops, false)] {
