@@ -30,6 +30,7 @@ mod partitioning;
 pub(crate) mod peers;
 mod pinned;
 mod read;
+mod readers;
 mod recent;
 mod refresh;
 mod replaced;
@@ -68,6 +69,7 @@ use self::map_cache::{MapCache, View};
 use self::nearest::Nearest;
 use self::new_watches::NewWatches;
 use self::peers::Peers;
+use self::readers::Readers;
 use self::replaced::Replaced;
 use self::retry::{Action, Pace, decide, may_be_applied};
 use self::session::Sessions;
@@ -101,6 +103,7 @@ pub(crate) struct Router {
     /// The places of the reads that have found the client crowded.
     burst: Places,
     busy: Arc<BusyKeys>,
+    pub(crate) readers: Readers,
     searches: Searches,
     elections: Elections,
     pace: Pace,
@@ -195,6 +198,7 @@ impl Router {
             nearest: Nearest::default(),
             burst: Places::new(burst::READS_AT_ONCE),
             busy: Arc::default(),
+            readers: Readers::default(),
             searches: Searches::default(),
             elections: Elections::default(),
             pace: Pace::new(options.backoff_min, options.backoff_max, options.retry_budget, options.seed_or_random()),

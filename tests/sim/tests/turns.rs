@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
 use kontiki_testing::{Cluster, Outcome};
 use kontiki_types::{Error, ErrorKind, NodeId, PartitionId, Row};
@@ -157,6 +158,31 @@ fn a_holder_that_hangs_delays_the_others_briefly() {
         };
         assert!(plain < SECOND / 10, "plain calls have waited for {plain:?}");
         assert!((SECOND / 10..SECOND / 2).contains(&all), "the transaction has waited for {all:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn writers_of_a_busy_key_do_not_wait_for_slow_readers() {
+    play(async |_, client| {
+        let write = async || {
+            let writers = (0..PLACES).map(|place| keep_calling(client.clone(), Work::Raise, place));
+            Ok::<u32, Error>(try_join_all(writers).await?.iter().map(|place| place.commits).sum())
+        };
+        let alone = write().await?;
+
+        let read = async |tx: &mut Transaction| {
+            tx.get("a/1").await?;
+            sleep(SECOND / 20).await;
+            Ok(())
+        };
+        let reading = async { while client.transact(read).await.is_ok() {} };
+        let beside = tokio::select! {
+            biased;
+            commits = write() => commits?,
+            () = reading => return Err("a reader has failed".into()),
+        };
+        assert!(3 * beside >= 2 * alone, "{beside} commits beside a reader, and {alone} without it");
         Ok(())
     });
 }

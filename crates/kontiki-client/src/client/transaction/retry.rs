@@ -25,17 +25,22 @@ pub(super) struct Retries {
     conflicts: u32,
     /// Whether the last run had writes. A run that a conflict interrupts before its first write leaves this as it is.
     is_writer: bool,
+    /// Whether the latest transactions of this closure have only read.
+    is_known_reader: bool,
     /// Whether a confirmed follower serves the run's further reads.
     pub(super) trusts_followers: bool,
     pub(super) barriers: Barriers,
 }
 
 impl Transaction {
-    pub(super) async fn begin(client: &Client) -> Result<Self, Error> {
+    pub(super) async fn begin(client: &Client, is_known_reader: bool) -> Result<Self, Error> {
         let mut call = client.call();
         client.router().await_floor(&mut call).await.map_err(|error| client.failed(error))?;
-        let turns = Turns::new(client.router().contender(call.left()), 0, Taking::Always);
-        Ok(Self::new(client.clone(), call.part(), Outside::new(client), turns, Retries::default()))
+
+        let taking = if is_known_reader { Taking::Never } else { Taking::Always };
+        let turns = Turns::new(client.router().contender(call.left()), 0, taking);
+        let retries = Retries { is_known_reader, ..Retries::default() };
+        Ok(Self::new(client.clone(), call.part(), Outside::new(client), turns, retries))
     }
 
     /// Commits or checks the run. If the closure's result or error stands, this breaks with the version of the commit, if any.
@@ -102,7 +107,7 @@ impl Transaction {
         retries.trusts_followers = may_trust_followers && !retries.trusts_followers;
 
         // After the first conflict, the turn paces the next run. A further one may show a rival that takes no turns.
-        let was_reader = is_reader && has_finished;
+        let was_reader = !retries.is_writer && (has_finished || retries.is_known_reader);
         let mut changed = suspects.first().filter(|_| suspects.len() == 1).cloned();
         if retries.conflicts > 1 && !retries.barriers.is_due() {
             let spare = (left - needed) / 4;
