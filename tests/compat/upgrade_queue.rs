@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use kontiki::recipes::{JobState, Queue};
-use kontiki::{Client, Error, Node, ScanOptions, WriteBatch};
+use kontiki::{Client, Error, Level, Node, ScanOptions, WriteBatch};
 use kontiki_launcher::{ASK_EVERY, ensure, until};
 use kontiki_tests::processes::DEADLINE;
 use kontiki_tests::program;
@@ -92,7 +92,7 @@ async fn until_rows(client: &Client, prefix: &'static str, count: usize) -> Vec<
 #[ignore = "runs a program with the released library: make upgrade"]
 async fn no_job_is_lost_repeated_or_reordered() {
     let folder = tempfile::tempdir().expect("a folder");
-    let node = Node::builder(folder.path()).listen("127.0.0.1:0").start().await.expect("it starts");
+    let node = Node::builder(folder.path()).listen("127.0.0.1:0").level_max(Level::OLDEST).start().await.expect("it starts");
     node.ready(DEADLINE).await.expect("ready");
     let client = node.client().with_timeout(DEADLINE);
     let mail = Queue::new(&client, "mail");
@@ -113,6 +113,15 @@ async fn no_job_is_lost_repeated_or_reordered() {
         ensure(due.iter().any(|due| due.job.failures > 0), "a job has failed")
     };
     until(DEADLINE, ASK_EVERY, has_failed).await.unwrap_or_else(|why| panic!("{why}"));
+
+    // A released worker runs a delayed job of today's library, so a later push cannot overtake it.
+    mail.push_after(Duration::from_millis(DELAY_MS), "mixed", pushed.next("mixed")).await.expect("pushed");
+    let has_run = async || {
+        let done = until_rows(&client, "done/", 0).await;
+        ensure(done.iter().any(|done| done == "mixed 0 released"), "the delayed job has run")
+    };
+    until(DEADLINE, ASK_EVERY, has_run).await.unwrap_or_else(|why| panic!("{why}"));
+    mail.push("mixed", pushed.next("mixed")).await.expect("pushed");
 
     // Each released worker is killed while it has a backlog.
     let mut workers = vec![start_worker(&client)];

@@ -325,7 +325,7 @@ impl Client {
 
     /// Returns the client's cached partition map. An embedded client's map is empty until its first call.
     pub fn map(&self) -> Arc<PartitionMap> {
-        Arc::clone(&self.router().map.view().map)
+        Arc::clone(&self.router().view().map)
     }
 
     /// Fetches the partition map again, and waits until it is not empty.

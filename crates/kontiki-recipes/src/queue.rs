@@ -127,6 +127,9 @@ impl Queue {
     }
 
     /// Like [`Queue::push`], but the job is due once `delay` has passed on the cluster's clock. The delay may be up to 366 days.
+    ///
+    /// Below cluster level 18, the delay is at least 500 ms, and a worker of Kontiki 0.1.12 gives the
+    /// job another number when it is due.
     #[doc(alias = "delay")]
     pub async fn push_after(&self, delay: Duration, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<u128, Error> {
         self.send(after(delay)?, order_key.as_ref(), body.as_ref()).await
@@ -153,10 +156,19 @@ impl Queue {
     }
 
     fn batch(&self, schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<WriteBatch, Error> {
+        if let Some(delay_ms) = adopter::old_delay_ms(&self.client, schedule) {
+            return adopter::pushing(&self.keys()?, delay_ms, order_key, body);
+        }
         Ok(WriteBatch::new().append(self.inbox(schedule, order_key)?, stored::new_value(schedule, order_key, body)?))
     }
 
     async fn send(&self, schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<u128, Error> {
+        if let Some(delay_ms) = adopter::old_delay_ms(&self.client, schedule) {
+            let batch = adopter::pushing(&self.keys()?, delay_ms, order_key, body)?;
+            let version = self.client.write(batch).boxed().await?.version;
+            return Ok(adopter::number(delay_ms, order_key, version, 1));
+        }
+
         let slot = append_slot(&self.inbox(schedule, order_key)?);
         let size_bytes = slot.len() + order_key.len() + body.len();
         let (version, index) = self.pushes.write(&self.client, &slot, self.batch(schedule, order_key, body)?, size_bytes).await?;

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::try_join;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, Error, ErrorKind, NamespaceChange, QuotaChange, ReadLevel, ScanOptions, WriteBatch};
+use kontiki::{Client, Error, ErrorKind, Level, NamespaceChange, QuotaChange, ReadLevel, ScanOptions, WriteBatch};
 use kontiki_recipes::{JobState, Queue};
 use tokio::time::{sleep, timeout};
 
@@ -111,6 +111,27 @@ fn pushing(batch: WriteBatch, delay: Duration, job: u32) -> WriteBatch {
     let prefix = format!("{DELAYED}{:011}/", delay.as_millis());
     let timer = batch.append_for(delay, format!("{prefix}timer/"), "");
     timer.append(format!("{prefix}waiting/"), format!("\x01\0\0\0\0\0\x03key\0\0{job}"))
+}
+
+#[test]
+fn below_level_18_a_delayed_job_is_pushed_in_the_previous_format() {
+    Cluster::builder().nodes(1).configure(|node| node.level_max(Level::OLDEST)).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        for (asked, stored) in [(SECOND / 10, SECOND / 2), (366 * DAY, 366 * DAY)] {
+            assert_eq!(mail.pushing_after(asked, "key", "7")?, pushing(WriteBatch::new(), stored, 7));
+        }
+
+        let cancelled = mail.push_after(SECOND, "key", "").await?;
+        let number = mail.push_after(SECOND, "key", "").await?;
+        assert_eq!(rows(&client, DELAYED).await?.len(), 4);
+        assert!(mail.cancel("key", cancelled).await?);
+
+        let work = mail.work(1, async |job| Ok(WriteBatch::new().append("sent/", job.number.to_string())));
+        timeout(4 * SECOND, work).await.unwrap_err();
+        assert_eq!(Vec::from_iter(rows(&client, "sent/").await?.iter().map(|row| text(&row.value))), [number.to_string()]);
+        Ok(())
+    });
 }
 
 #[test]

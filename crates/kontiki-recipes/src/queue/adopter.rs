@@ -7,21 +7,20 @@
 //! An adopted job keeps its due time, with one exception. Old workers move due jobs to the inbox a little late, where they look like
 //! later pushes. A job that they had not moved yet must stay behind those, so it counts as due when they may last have moved one.
 //!
-//! Nothing can keep the order of due times while an old worker serves. It starts whatever is in an
-//! inbox, without a write that could be refused, and it gives a delayed job its place and its number
-//! only when it moves the job.
+//! Old workers may serve while the cluster is below `Level::SCHEDULED_JOBS`. Until then, delayed jobs
+//! are therefore pushed in their format, and they give a job its place and its number when they move it.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kontiki_client::{ScanOptions, WatchOptions, WriteBatch};
-use kontiki_types::{Error, ErrorKind, Row, Version};
+use kontiki_client::{Client, ScanOptions, WatchOptions, WriteBatch};
+use kontiki_types::{Error, ErrorKind, Level, Row, Version, limits};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::Context;
-use super::stored::{Keys, LANES, Place, Stored, appended, foreign, lane_of, number_of};
+use super::stored::{Keys, LANES, Place, Schedule, Stored, appended, foreign, lane_of, new_value, number_of};
 use super::{clock, io, run};
 use crate::calls::retry_transient;
 use crate::mirror::{Rows, next_update};
@@ -152,6 +151,29 @@ pub(super) fn waiting(keys: &Keys, delay_ms: u128) -> Bytes {
     keys.below(&format!("delayed/{delay_ms:0DELAY_DIGITS$}/waiting/"))
 }
 
+fn timers(keys: &Keys, delay_ms: u64) -> Bytes {
+    keys.below(&format!("delayed/{delay_ms:0DELAY_DIGITS$}/timer/"))
+}
+
+/// Returns the number of a delayed job, given the position of its row in the write that pushed it.
+pub(super) fn number(delay_ms: u64, order_key: &[u8], version: Version, index: u16) -> u128 {
+    u128::from(delay_ms) << DELAY_SHIFT | number_of(lane_of(order_key), true, version, index)
+}
+
+/// Returns a job's delay as old producers store it, if the job must be pushed in their format. A
+/// level that is not known yet counts as the lowest, and that format is safe at every level.
+pub(super) fn old_delay_ms(client: &Client, schedule: Option<Schedule>) -> Option<u64> {
+    // A schedule has a millisecond more than was asked for, and a job for a time has no delay.
+    let delay_ms = schedule?.delay_ms.checked_sub(1)?;
+    (client.map().level < Level::SCHEDULED_JOBS).then_some(delay_ms.max(limits::TTL_MS_MIN))
+}
+
+/// Returns the batch with which an old producer pushes a delayed job: its timer, and then its row.
+pub(super) fn pushing(keys: &Keys, delay_ms: u64, order_key: &[u8], body: &[u8]) -> Result<WriteBatch, Error> {
+    let timer = WriteBatch::new().append_for(Duration::from_millis(delay_ms), timers(keys, delay_ms), "");
+    Ok(timer.append(waiting(keys, delay_ms.into()), new_value(None, order_key, body)?))
+}
+
 /// Decodes a row below `delayed/`. Returns the job with the key of its timer, or `None` if the row is a timer.
 pub(super) fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Bytes)>, Error> {
     let decode = || {
@@ -163,10 +185,9 @@ pub(super) fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Bytes)>, Er
 
         let (version, index) = appended(rest.strip_prefix(b"/waiting/")?)?;
         let mut stored = Stored::plain(row, Place::started(0), &row.value)?;
-        stored.job.number = u128::from(delay_ms) << DELAY_SHIFT | number_of(lane_of(&stored.job.order_key), true, version, index);
+        stored.job.number = number(delay_ms, &stored.job.order_key, version, index);
         stored.place = Place { due_ms: (version.ms() + delay_ms).max(1), number: stored.job.number };
-        let timers = keys.below(&format!("delayed/{delay_ms:0DELAY_DIGITS$}/timer/"));
-        Some(Some((stored, WriteBatch::appended(timers, version, index.saturating_sub(1)))))
+        Some(Some((stored, WriteBatch::appended(timers(keys, delay_ms), version, index.saturating_sub(1)))))
     };
     decode().ok_or_else(|| foreign(&row.key))
 }
